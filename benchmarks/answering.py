@@ -99,7 +99,7 @@ def serve(processes: int, rows: int) -> None:
     server.stop()
 
 
-def measured(processes: int, rows: int) -> list[int]:
+def measure_memory(processes: int, rows: int) -> list[int]:
     """Memory of each process of a replica, in bytes, the one that applies blocks first."""
     command = [sys.executable, "-m", "benchmarks.answering", "--serve", str(processes), str(rows)]
     done = subprocess.run(command, check=True, capture_output=True, text=True, timeout=600)
@@ -116,7 +116,7 @@ def main() -> None:
     metrics: Figures = {}
     rows = QUICK_ROWS if options.quick else ROWS
     for processes in (1, PROCESSES):
-        found = measured(processes, rows)
+        found = measure_memory(processes, rows)
         metrics[f"rss_{processes}_mb"] = sum(found) / 1e6
         notify(
             f"{processes} serving processes: {', '.join(f'{size / 1e6:,.0f}' for size in found)} MB"

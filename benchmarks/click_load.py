@@ -36,7 +36,7 @@ from trilith.serving.config import ServingConfig
 from trilith.worker.learners import Ready
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import Prepared
+from trilith.worker.stream.preparation import PreparedBatch
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -120,17 +120,17 @@ class SavedJob:
 
 
 @contextmanager
-def running(plan: Plan) -> Iterator[SavedJob]:
+def running_job(plan: Plan) -> Iterator[SavedJob]:
     """The job's shards, led, restored from its store, and saved each second."""
     clock = SystemClock()
     fleet = LocalFleet(plan, clock, replicas=0)
     coordinator = Coordinator(plan, fleet, clock=clock, notify=notify)
     try:
         coordinator.start()
-        coordinator.wait_whole(START_S)
+        coordinator.wait_for_leaders(START_S)
         leaders = [leader for leader in coordinator.routing_table.leaders if leader is not None]
-        client = RoutingClient([fleet.reach(leader, len(leaders)) for leader in leaders])
-        store = coordinator.job.store.checkpoints("a benchmark")
+        client = RoutingClient([fleet.connect(leader, len(leaders)) for leader in leaders])
+        store = coordinator.job.store.require_store("a benchmark")
         yield SavedJob(client, coordinator.checkpoints, store)
     finally:
         coordinator.stop()
@@ -160,7 +160,7 @@ class Stream:
             columns[f"c{slot}"] = FidColumn(fids_of(slot, drawn))
         return columns, rng.random((BATCH, NUMBERS), dtype=np.float32)
 
-    def endless(self) -> Iterator[Ready]:
+    def endless_batches(self) -> Iterator[Ready]:
         """The batches, over and over, at rising positions."""
         labels = np.tile(np.array([0, 0, 0, 1], np.float32), BATCH // 4)
         no_columns = pa.RecordBatch.from_pylist([], schema=pa.schema([]))
@@ -181,7 +181,7 @@ class Stream:
             records = MicroBatch(
                 span.begin, span.end, ("bench",), (span.begin,), None, places, no_columns, times
             )
-            yield Ready(Prepared(records, batch), self._lookups.build(batch))
+            yield Ready(PreparedBatch(records, batch), self._lookups.build(batch))
 
 
 def fill(client: RoutingClient, rows: int) -> None:

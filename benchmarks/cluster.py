@@ -33,12 +33,12 @@ from benchmarks.harness import finish, median, notify, parse_options
 from tests.home import use_temporary_home
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.fleet.ray.launch import running
+from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 from trilith.job import load_job
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.ps.store.resume import ResumeSpec
 
@@ -99,7 +99,7 @@ class Watch:
     ended: tuple[float, int, Usage] | None = None
     stages: dict[str, float] = field(default_factory=dict)
 
-    def see(self, progress: RunProgress) -> None:
+    def record_progress(self, progress: RunProgress) -> None:
         """A progress callback."""
         now_s, examples = time.perf_counter(), progress.examples
         if self.begun is None and examples >= FROM_SHARE * self.records:
@@ -156,25 +156,27 @@ def write_log(folder: Path, records: int) -> None:
             writer.close()
 
 
-def in_one_process(job_file: Path, store: Path, records: int) -> float:
+def run_in_process(job_file: Path, store: Path, records: int) -> float:
     """Examples/s of the job in this process."""
-    plan = resolve(load_job(job_file), store=str(store))
+    plan = resolve_plan(load_job(job_file), store=str(store))
     warm_up(plan)
     watch = Watch(records)
-    with LocalRun(plan, clock=SystemClock(), serve=False, on_progress=watch.see) as run:
+    with LocalRun(plan, clock=SystemClock(), serve=False, on_progress=watch.record_progress) as run:
         run.run()
     return watch.examples_per_s
 
 
-def on_the_cluster(
+def run_on_cluster(
     job_file: Path, store: Path, address: str, records: int, workers: int, shards: int
 ) -> Watch:
     """The job on so many workers and shards."""
     spread = ProcessCounts(shards=shards, workers=workers, standbys=0, replicas=0)
     job = JobText.read(job_file, spread=spread, store=str(store))
     watch = Watch(records)
-    with running(job, address, wanted=ResumeSpec(), notify=_quiet, step=_quiet) as run:
-        poll = run.follow(threading.Event(), watch.see)
+    with launch_job(
+        job, address, wanted=ResumeSpec(), notify=_ignore_message, step=_ignore_message
+    ) as run:
+        poll = run.monitor(threading.Event(), watch.record_progress)
         if poll is not None:
             watch.stages = dict(poll.stages)
         run.finish()
@@ -197,7 +199,7 @@ def three_nodes() -> Iterator[str]:
         cluster.shutdown()
 
 
-def tell_stages(name: str, watch: Watch) -> None:
+def report_stages(name: str, watch: Watch) -> None:
     """What a worker waits for, and what each kind of process takes of the processor."""
     cpu_s, wire_bytes = watch.per_example()
     table = Table(title=f"{name}: time breakdown", title_justify="left")
@@ -229,15 +231,15 @@ def measure(folder: Path, records: int, rounds: int) -> Figures:
     with three_nodes() as address:
         for number in range(rounds):
             stores = [folder / f"store-{kind}-{number}" for kind in ("local", "1x1", "2x2")]
-            local.append(in_one_process(job_file, stores[0], records))
-            single_runs.append(on_the_cluster(job_file, stores[1], address, records, 1, 1))
-            twos.append(on_the_cluster(job_file, stores[2], address, records, 2, 2))
+            local.append(run_in_process(job_file, stores[0], records))
+            single_runs.append(run_on_cluster(job_file, stores[1], address, records, 1, 1))
+            twos.append(run_on_cluster(job_file, stores[2], address, records, 2, 2))
             notify(
                 f"round {number + 1}: {local[-1]:,.0f} examples/s in one process, "
                 f"{single_runs[-1].examples_per_s:,.0f} on 1x1, {twos[-1].examples_per_s:,.0f} on 2x2"
             )
-    tell_stages("1 worker, 1 shard", single_runs[-1])
-    tell_stages("2 workers, 2 shards", twos[-1])
+    report_stages("1 worker, 1 shard", single_runs[-1])
+    report_stages("2 workers, 2 shards", twos[-1])
     cpu_s, wire_bytes = single_runs[-1].per_example()
     base = median(local)
     return {
@@ -265,7 +267,7 @@ def _stage_metrics(name: str, stages: Mapping[str, float]) -> Figures:
     return {f"stage_{name}_{stage}": spent_s / total for stage, spent_s in stages.items()}
 
 
-def _quiet(message: str) -> None:
+def _ignore_message(message: str) -> None:
     del message
 
 

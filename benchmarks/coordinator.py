@@ -41,7 +41,7 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.actors import make_coordinator
 from trilith.cluster.fleet.ray.cluster_run import ClusterRun
 from trilith.cluster.fleet.ray.names import NAMESPACE
-from trilith.cluster.fleet.ray.placement import coordinator_placement, reserve
+from trilith.cluster.fleet.ray.placement import coordinator_placement, reserve_groups
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.cluster.status_page.history import EVERY_S
 from trilith.job.opening.runtime import ProcessCounts
@@ -142,8 +142,8 @@ def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
     plan, began_s = job.plan(), time.time()
     crowd = ray.remote(num_cpus=0, max_concurrency=10_000)(Crowd).remote(job, began_s)
     ray.get(crowd.call.remote("worker-0", "hello"))
-    given = (crowd, job, DataAccess.draw(clock, encrypt=False), ResumeSpec(), None, 0)
-    reserve([coordinator_placement(job.name, plan.cluster)], _START_S, notify)
+    given = (crowd, job, DataAccess.generate(clock, encrypt=False), ResumeSpec(), None, 0)
+    reserve_groups([coordinator_placement(job.name, plan.cluster)], _START_S, notify)
     handle: Any = make_coordinator(
         job.name, MeasuredCoordinator, given, plan.cluster.resources.coordinator
     )
@@ -158,7 +158,7 @@ def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
         start(run_workers, plan, began_s, stop)
         url = wait_until_running(handle, workers)
         run = ClusterRun(job, handle, 0, attached=True, notify=notify, step=notify, clock=clock)
-        start(run.follow, stop, lambda _: None)
+        start(run.monitor, stop, lambda _: None)
         start(read_page, url, stop)
         notify(f"measuring for {seconds:g} s")
         time.sleep(_SETTLE_S)
@@ -215,7 +215,7 @@ def pruning_s(folder: Path, shards: int, kept: int) -> float:
     began_s = time.process_time()
     # As ps.store.maintenance does.
     prune(catalog, policy.keep, now_us=0, chains=chains)
-    StoreUsage().count(location)
+    StoreUsage().recount(location)
     catalog.positions()
     return time.process_time() - began_s
 

@@ -32,7 +32,7 @@ from benchmarks.harness import Options, check_installed, finish, notify
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 
 if TYPE_CHECKING:
@@ -90,9 +90,9 @@ def write_job(stream: Stream, model: str, data: Path, statistics: str | None = N
     return file
 
 
-def run_ours(job: Path) -> tuple[float, float]:
+def run_trilith(job: Path) -> tuple[float, float]:
     """Progressive log loss of one pass, and calibration over the second half."""
-    plan = resolve(load_job(job))
+    plan = resolve_plan(load_job(job))
     warm_up(plan)
     labels: list[F32] = []
     predicted: list[F32] = []
@@ -123,12 +123,12 @@ def measure(
     metrics[f"vw_{stream.name}"] = best
     notify(f"{stream.name}: {stream.table.num_rows:,} examples, vw {best:.5f}")
     for model in models:
-        loss, calibration = run_ours(write_job(stream, model, data))
+        loss, calibration = run_trilith(write_job(stream, model, data))
         metrics[f"{model}_{stream.name}"] = loss / best
         metrics[f"{model}_{stream.name}_calibration"] = calibration
         notify(f"  {model:10} {loss:.5f}  {loss / best:.4f} of vw  calibration {calibration:.3f}")
         if counted:
-            ratio = run_ours(write_job(stream, model, data, "auto"))[0] / loss
+            ratio = run_trilith(write_job(stream, model, data, "auto"))[0] / loss
             metrics[f"{model}_{stream.name}_counted"] = ratio
             notify(f"  {'':10} {ratio:.4f} of that with statistics")
 

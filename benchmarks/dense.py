@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from benchmarks.harness import Figures
     from trilith.base.arrays import U64
-    from trilith.ps.messages import Pulled, PushReceipt
+    from trilith.ps.messages import PulledWeights, PushReceipt
     from trilith.ps.net.data import ShardData
 
 WIDTHS = (416, 4_096, 4_096, 512, 1)
@@ -54,10 +54,10 @@ class _CountingShard:
         self._shard = Shard(spec)
         self.n_bytes = 0
 
-    def check(self, *_: object) -> None:
+    def check_can_serve(self, *_: object) -> None:
         """Accept every call."""
 
-    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
+    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> PulledWeights:
         pulled = self._shard.begin_pull(fids, dense=dense).result()
         self.n_bytes += sum(array.nbytes for array in pulled.dense.values())
         return pulled

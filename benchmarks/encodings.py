@@ -42,7 +42,7 @@ LEARNED = RECORDS * 9 // 10
 _ENTRY_BYTES = 8 * 4 / 3  # three of four are in use
 
 
-def later(plan: Plan, learned: int) -> Iterator[Batch]:
+def holdout_batches(plan: Plan, learned: int) -> Iterator[Batch]:
     """The examples after those learned from, as many as a tenth of the whole."""
     [partition] = plan.source.partitions()
     end = learned + RECORDS - LEARNED
@@ -53,7 +53,7 @@ def later(plan: Plan, learned: int) -> Iterator[Batch]:
         yield plan.examples.assemble(columns, np.zeros(columns.num_rows, dtype=np.int64)).batch
 
 
-def served_as(plan: Plan, encoding: ServedAs) -> Plan:
+def with_encoding(plan: Plan, encoding: ServedAs) -> Plan:
     """The plan with all tables served in one encoding."""
     shards = tuple(
         replace(shard, tables=tuple(replace(table, served_as=encoding) for table in shard.tables))
@@ -70,10 +70,10 @@ def run(model: str, learned: int, metrics: Figures) -> None:
         with LocalRun(plan, clock=clock, serve=False) as trained:
             trained.run()
         plan = replace(plan, **vars(open_checkpoint(plan, folder, None, notify).spec))
-        batches = list(later(plan, learned))
+        batches = list(holdout_batches(plan, learned))
         labels = np.concatenate([batch.labels for batch in batches if batch.labels is not None])
         for encoding in get_args(ServedAs):
-            there = served_as(plan, encoding)
+            there = with_encoding(plan, encoding)
             predictor = open_checkpoint(there, folder, None, notify).predictor(clock)
             found = np.concatenate(
                 [predictor.predict_batch(batch).probabilities for batch in batches]
@@ -81,8 +81,8 @@ def run(model: str, learned: int, metrics: Figures) -> None:
             likely = np.clip(np.where(labels == 1, found, 1 - found).astype(np.float64), 1e-15, 1)
             table = ServingTable(there.shards[0].tables[0], 0)
             name = f"{model}_{encoding.replace('.', '_')}"
-            metrics[f"{name}_weight_bytes"] = 4 * table.encoding.words(table.spec.width)
-            metrics[f"{name}_row_bytes"] = 4 * table.form.stride + _ENTRY_BYTES
+            metrics[f"{name}_weight_bytes"] = 4 * table.encoding.word_count(table.spec.width)
+            metrics[f"{name}_row_bytes"] = 4 * table.row_format.stride + _ENTRY_BYTES
             metrics[f"{name}_auc"] = exact_auc(found, labels == 1) or float("nan")
             metrics[f"{name}_log_loss"] = float(-np.log(likely).mean())
             notify(

@@ -31,7 +31,7 @@ from trilith.ps.optimizers import AdaGrad, Kalman
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
-from trilith.serving.replica.served_blocks import served_blocks, served_selection
+from trilith.serving.replica.served_blocks import make_block_preprocessor, served_selection
 from trilith.serving.sharded.part import Part
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class _NewestBlock:
     def __init__(self, block: Block) -> None:
         self.block = block
 
-    def check(self, *_: object) -> None:
+    def check_can_serve(self, *_: object) -> None:
         """Accept every request."""
 
     def read(self, *_: object) -> list[Block]:
@@ -79,7 +79,7 @@ def _read(
         selection = served_selection([spec], buckets) if selects else None
         began_s = time.process_time()
         (block,) = handle.read(Cursor(0, 0), 0.0, selection)
-        served_blocks([spec], buckets=buckets)(block)
+        make_block_preprocessor([spec], buckets=buckets)(block)
         cpu_s += time.process_time() - began_s
         n_bytes += len(encode_block(block))
     handle.close()

@@ -25,7 +25,7 @@ from benchmarks.recommender import log_of
 from trilith.base.clock import SystemClock
 from trilith.serving.config import ImpressionSettings
 from trilith.serving.recommend.messages import recommend_request
-from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.impressions import ImpressionLog, ImpressionSink
 from trilith.serving.server.metrics import ServingMetrics
@@ -46,10 +46,10 @@ class _Caller:
 
 
 def _engine(model: trilith.Model) -> Engine:
-    return model._engine("the benchmark")  # noqa: SLF001
+    return model._require_engine("the benchmark")  # noqa: SLF001
 
 
-def trained(items: int, users: int) -> trilith.Model:
+def train_feed(items: int, users: int) -> trilith.Model:
     """Return a feed with a catalog, outside events, and impressions for the first users."""
     random = np.random.default_rng(1)
     log = log_of(users * _EVENTS_PER_USER)
@@ -72,9 +72,9 @@ def trained(items: int, users: int) -> trilith.Model:
 
 def request_us(items: int, users: int) -> Figures:
     """Return the median CPU time of a request to each model, and the median ratios of the rounds."""
-    clock, feed = SystemClock(), _engine(trained(items, users))
+    clock, feed = SystemClock(), _engine(train_feed(items, users))
     plain = _engine(trilith.Model("recommender").fit({"user": [1], "item": [1]}))
-    replica = replica_of(feed.spec.shards, clock)
+    replica = build_replica(feed.spec.shards, clock)
     replica.apply(feed.shards[0].export(clock.now_us()))
     metrics, caller = ServingMetrics(replica), _Caller()
     requests = [

@@ -43,7 +43,7 @@ _LISTED_CORES = 0.0005
 
 
 @contextmanager
-def started(log: Path, *command: str) -> Iterator[psutil.Process]:
+def running_program(log: Path, *command: str) -> Iterator[psutil.Process]:
     """Run a program of this environment, and end its process group on exit."""
     with log.open("w") as output:
         words = [str(Path(sys.executable).with_name(command[0])), *command[1:]]
@@ -180,10 +180,10 @@ def main() -> None:
         folder, port = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()
         job, log = Job(folder), folder / "ray.log"
         node = f"start --head --block --num-cpus=8 --disable-usage-stats --port={port}".split()
-        stack.enter_context(started(log, "ray", *node, f"--temp-dir={folder}"))
+        stack.enter_context(running_program(log, "ray", *node, f"--temp-dir={folder}"))
         wait_until(lambda: "--block" in log.read_text())
         serve = "serve", str(job.file), "--cluster", f"127.0.0.1:{port}", "--plain"
-        command = stack.enter_context(started(folder / "job.log", "trilith", *serve))
+        command = stack.enter_context(running_program(folder / "job.log", "trilith", *serve))
 
         def is_serving() -> object:
             if command.status() == psutil.STATUS_ZOMBIE:

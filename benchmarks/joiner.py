@@ -48,7 +48,7 @@ from trilith.ingest.log.streams import LogStreams
 from trilith.ingest.stream.events import EventChunk
 from trilith.job import load_job
 from trilith.job.opening.join import open_join
-from trilith.model.columns.packed import pack
+from trilith.model.columns.packed import pack_column
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -156,7 +156,7 @@ def _in_memory(chunks: int) -> float:
     return events / spent_s
 
 
-def spilled(chunks: int, now_s: Callable[[], float] = time.perf_counter) -> float:
+def spilled_events_per_s(chunks: int, now_s: Callable[[], float] = time.perf_counter) -> float:
     """Return the events a second of the whole process, with all columns on disk and every commit durable."""
     shown = [impressions(number) for number in range(chunks)]
     acted = [actions(number) for number in range(chunks)]
@@ -182,7 +182,7 @@ def _pending_bytes(count: int) -> float:
     """Resident memory that a million waiting impressions add to a process that reads and writes."""
     spec = JoinSpec((LabelSpec("click", "click", 1 << 50),))
     with tempfile.TemporaryDirectory() as folder:
-        before = _resident()
+        before = _resident_bytes()
         plan = JoinPlan(
             spec,
             _Made(None, impressions, count),
@@ -192,31 +192,35 @@ def _pending_bytes(count: int) -> float:
             memory_bytes=64 << 20,
         )
         with JoinerProcess(plan, SystemClock()) as process:
-            while process.waiting < count * _ROWS:
-                process.advance()
+            while process.waiting_count < count * _ROWS:
+                process.process_next_chunk()
             process.commit()
-            return (_resident() - before) * 1e6 / process.waiting
+            return (_resident_bytes() - before) * 1e6 / process.waiting_count
 
 
-def _resident() -> int:
+def _resident_bytes() -> int:
     pa.default_memory_pool().release_unused()
     return rss_bytes()
 
 
-def joining(*, quick: bool, metrics: Figures) -> None:
+def measure_joiner(*, quick: bool, metrics: Figures) -> None:
     """What the joiner does a second, in memory and with all columns on disk; and what waiting takes."""
     rounds, chunks = (1, 20) if quick else (3, 150)
     _in_memory(1)
-    spilled(10)
+    spilled_events_per_s(10)
     notify("a million pending impressions")
     metrics["joiner_pending_million_mb"] = _pending_bytes(20 if quick else 123) / 1e6
     notify("joining in memory")
     metrics["joiner_events_per_s"] = median([_in_memory(chunks) for _ in range(rounds)])
     notify("joining with a store, all columns on disk")
-    metrics["joiner_spilled_events_per_s"] = median([spilled(chunks) for _ in range(rounds)])
+    metrics["joiner_spilled_events_per_s"] = median(
+        [spilled_events_per_s(chunks) for _ in range(rounds)]
+    )
 
 
-def _served(numbers: np.ndarray, times_us: np.ndarray, **more: object) -> pa.RecordBatch:
+def _served_impressions(
+    numbers: np.ndarray, times_us: np.ndarray, **more: object
+) -> pa.RecordBatch:
     requests = pa.array(numbers // _SLATE).cast(pa.string())
     keys = {"request_id": requests, "item": numbers % 2_000, "event_ts_us": times_us}
     return pa.record_batch({**keys, **more})
@@ -240,17 +244,17 @@ def full_window(waiting: int, measured: int, *, has_statistics: bool) -> Figures
     }
     tallied = frozenset({"item", *features}) if has_statistics else None
     if has_statistics:
-        features["statistics"] = pack(rng.poisson(0.3, (_ROWS, 80)).astype(np.float32))
+        features["statistics"] = pack_column(rng.poisson(0.3, (_ROWS, 80)).astype(np.float32))
 
     def shown(number: int) -> pa.RecordBatch:
         at = np.arange(number * _ROWS, (number + 1) * _ROWS)
-        return _served(at, at // _SLATE * _SLATE * _SERVED_US, **features)
+        return _served_impressions(at, at // _SLATE * _SLATE * _SERVED_US, **features)
 
     def clicked(number: int) -> pa.RecordBatch:
         now = np.arange(number * _ROWS, (number + 1) * _ROWS, _PER_CLICK)
         delays_us = 1e6 * (window_us / 1e6) ** rng.random(len(now))
         at = np.abs(now - (delays_us / _SERVED_US).astype(np.int64)) % (now + 1)
-        return _served(at, now * _SERVED_US, action=["click"] * len(now))
+        return _served_impressions(at, now * _SERVED_US, action=["click"] * len(now))
 
     spec = JoinSpec((LabelSpec("click", "click", window_us),), tallied=tallied)
     with tempfile.TemporaryDirectory(dir=Path.cwd()) as folder:
@@ -260,7 +264,7 @@ def full_window(waiting: int, measured: int, *, has_statistics: bool) -> Figures
             counts, marks = process.counts, []
             for examples in (measured // 2, measured // 2 + measured):
                 while counts.examples < examples:
-                    process.advance()
+                    process.process_next_chunk()
                 marks.append((time.process_time(), counts.impressions + counts.actions))
             process.commit()
             disk_bytes = _disk_bytes(folder)
@@ -268,7 +272,7 @@ def full_window(waiting: int, measured: int, *, has_statistics: bool) -> Figures
         began_s = time.process_time()
         with JoinerProcess(plan) as process:
             restart_s = time.process_time() - began_s
-            assert process.waiting == counts.waiting >= waiting  # noqa: S101
+            assert process.waiting_count == counts.waiting_count >= waiting  # noqa: S101
     spent_s, events = np.diff(marks, axis=0)[0]
     return {
         "event_us": 1e6 * spent_s / events,
@@ -304,16 +308,16 @@ def _fill(job_file: Path, waiting: int) -> None:
     with LogStreams(job_file.parent / "events", SystemClock()) as streams:
         for begin in range(0, waiting, _ROWS):
             at = np.arange(begin, begin + _ROWS)
-            shown = _served(at, at // _SLATE * _SLATE * _SPARSE_US, **features)
+            shown = _served_impressions(at, at // _SLATE * _SLATE * _SPARSE_US, **features)
             streams.stream("impressions").append(shown)
             now = at[1::_PER_CLICK]
             clicked = now + 1 - (now ** rng.random(len(now))).astype(np.int64)
-            acted = _served(clicked, now * _SPARSE_US, action=["click"] * len(now))
+            acted = _served_impressions(clicked, now * _SPARSE_US, action=["click"] * len(now))
             streams.stream("actions").append(acted)
             clicks += len(now)
     with open_join(load_job(job_file)) as plan, JoinerProcess(plan) as process:
         while process.counts.impressions + process.counts.actions < waiting + clicks:
-            process.advance()
+            process.process_next_chunk()
         process.commit()
 
 
@@ -321,18 +325,20 @@ def _resume(job_file: Path, waiting: int, began_s: float) -> Figures:
     """Restart the joiner that _fill() saved. `began_s` is the monotonic time before this process started."""
 
     def send(stream: str, number: int, at_us: int, **more: object) -> None:
-        streams.stream(stream).append(_served(np.array([number]), np.array([at_us]), **more))
+        streams.stream(stream).append(
+            _served_impressions(np.array([number]), np.array([at_us]), **more)
+        )
 
     def join_until(is_done: Callable[[], object]) -> float:
         while not is_done():
-            process.advance()
+            process.process_next_chunk()
         return time.monotonic() - began_s
 
     new, streams = 2 * waiting, LogStreams(job_file.parent / "events", SystemClock())
     with streams, open_join(load_job(job_file)) as plan:
         sink = _Recorded(plan.sink)
         with JoinerProcess(replace(plan, sink=sink)) as process:
-            assert process.waiting == waiting  # noqa: S101
+            assert process.waiting_count == waiting  # noqa: S101
             before = process.counts.actions
             send("actions", 0, waiting * _SPARSE_US, action=["click"])
             send("actions", new, -_LATE_US, action=["click"])

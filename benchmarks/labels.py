@@ -31,7 +31,7 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.movielens import open_movielens
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.worker.metrics.number_sums import NumberSums
 
@@ -79,7 +79,7 @@ def counts(rated: Numbers) -> Numbers:
     return Numbers("count", "poisson", pa.table({**columns, "label": label.astype(np.float64)}))
 
 
-def times() -> Numbers:
+def watch_times() -> Numbers:
     """Seconds watched, made up: two thirds are 0, and the rest varies more than its mean."""
     rng = np.random.default_rng(3)
     users, items = rng.zipf(1.3, RECORDS) % 5_000, rng.zipf(1.2, RECORDS) % 2_000
@@ -133,7 +133,7 @@ def run_job(stream: Numbers, folder: Path, model: dict[str, Any], **label: Any) 
     }
     file = folder / "job.yaml"
     file.write_text(yaml.safe_dump(job, sort_keys=False))
-    plan = resolve(load_job(file))
+    plan = resolve_plan(load_job(file))
     warm_up(plan)
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
         run.run()
@@ -147,7 +147,7 @@ def main() -> None:
     rated = ratings()
     with tempfile.TemporaryDirectory(prefix="trilith-bench-") as name:
         folder = Path(name)
-        for whole in (rated, counts(rated), times()):
+        for whole in (rated, counts(rated), watch_times()):
             table = whole.table.slice(0, QUICK_RECORDS if options.quick else RECORDS)
             stream = Numbers(whole.name, whole.loss, table)
             other = run_vw(stream, folder)

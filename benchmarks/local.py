@@ -179,7 +179,7 @@ def write_log(folder: Path, records: int) -> None:
     for number, partition in enumerate(source.partitions()):
         writer: pa.RecordBatchFileWriter | None = None
         for chunk in source.read(partition, 0):
-            columns = whole_numbers(chunk.columns)
+            columns = with_integer_columns(chunk.columns)
             if writer is None:
                 writer = pa.ipc.new_file(str(folder / f"log-{number}.arrow"), columns.schema)
             writer.write_batch(columns)
@@ -187,7 +187,7 @@ def write_log(folder: Path, records: int) -> None:
             writer.close()
 
 
-def whole_numbers(columns: pa.RecordBatch) -> pa.RecordBatch:
+def with_integer_columns(columns: pa.RecordBatch) -> pa.RecordBatch:
     """The I columns as the integers they are, so that their values can be ids."""
     import pyarrow as pa
 
@@ -243,7 +243,7 @@ def serve(tree: Tree, folder: Path, text: str, positions: int) -> Run:
     return Run((end - begin) / (end_s - begin_s), finished.wall_s, finished.peak_bytes)
 
 
-def in_turn(
+def run_alternating(
     name: str, pairs: int, first: Callable[[], Run], other: Callable[[], Run]
 ) -> list[tuple[Run, Run]]:
     """The pairs of runs, one after the other."""
@@ -284,7 +284,7 @@ def measure(this: Tree, before: Tree, folder: Path, records: int, pairs: int) ->
         both = [
             partial(run, tree, folder, load.text(log), load.positions) for tree in (this, before)
         ]
-        found = in_turn(load.name, pairs, *both)
+        found = run_alternating(load.name, pairs, *both)
         metrics[f"local_vs_before_{load.name}"] = ratio(found, lambda run: run.examples_per_s)
         metrics[f"{load.name}_examples_per_s"] = median([run.examples_per_s for run, _ in found])
         metrics[f"whole_vs_before_{load.name}"] = ratio(found, lambda run: 1 / run.wall_s)
@@ -293,7 +293,9 @@ def measure(this: Tree, before: Tree, folder: Path, records: int, pairs: int) ->
             metrics[f"peak_memory_vs_before_{load.name}"] = memory
     both = [partial(train, tree, folder, TINY, 1_000) for tree in (this, before)]
     # Short, so more of them.
-    metrics["start_vs_before"] = ratio(in_turn("start", 2 * pairs, *both), lambda run: run.wall_s)
+    metrics["start_vs_before"] = ratio(
+        run_alternating("start", 2 * pairs, *both), lambda run: run.wall_s
+    )
     metrics |= two_workers(this, folder, records, pairs)
     return metrics | {"statistics_vs_none": statistics_vs_none(this, folder, records, pairs)}
 
@@ -303,8 +305,8 @@ def statistics_vs_none(this: Tree, folder: Path, records: int, pairs: int) -> fl
     [load] = [load for load in loads(records) if load.name == "deepfm"]
     plain = load.text(folder / "log")
     both = [partial(train, this, folder, text, load.positions) for text in (plain + DOZEN, plain)]
-    in_turn("statistics, warm-up", 1, *both)
-    return ratio(in_turn("statistics", pairs, *both), lambda run: run.examples_per_s)
+    run_alternating("statistics, warm-up", 1, *both)
+    return ratio(run_alternating("statistics", pairs, *both), lambda run: run.examples_per_s)
 
 
 def two_workers(this: Tree, folder: Path, records: int, pairs: int) -> Figures:
@@ -312,15 +314,15 @@ def two_workers(this: Tree, folder: Path, records: int, pairs: int) -> Figures:
     metrics: Figures = {}
     for load in loads_of_workers(records):
         name = f"two_workers_vs_one_{load.name}"
-        if not this.knows("train", "workers"):
+        if not this.has_job_key("train", "workers"):
             notify(f"{name}: not available, job files have no train.workers")
             continue
         both = [
             partial(train, this, folder, load.text(folder / "log", workers=n), load.positions)
             for n in (2, 1)
         ]
-        in_turn(f"{load.name}, warm-up", 1, *both)
-        metrics[name] = ratio(in_turn(name, pairs, *both), lambda run: run.examples_per_s)
+        run_alternating(f"{load.name}, warm-up", 1, *both)
+        metrics[name] = ratio(run_alternating(name, pairs, *both), lambda run: run.examples_per_s)
     return metrics
 
 

@@ -178,7 +178,7 @@ class ServedJob:
             time.sleep(0.25)
 
 
-def peak(loop: ServedJob, alone: ServedJob, seconds: float) -> Figures:
+def measure_peak(loop: ServedJob, alone: ServedJob, seconds: float) -> Figures:
     """Measure both jobs in turn, without a limit on the request rate."""
     found = []
     for job in (alone, loop):
@@ -198,7 +198,7 @@ def peak(loop: ServedJob, alone: ServedJob, seconds: float) -> Figures:
     }
 
 
-def steady(loop: ServedJob, seconds: float, per_s: float) -> Figures:
+def measure_steady(loop: ServedJob, seconds: float, per_s: float) -> Figures:
     """Send `per_s` requests a second, and watch the backlog and the memory."""
     loop.users = STEADY_USERS
     samples: list[tuple[float, int, int, int]] = []
@@ -235,9 +235,9 @@ def main() -> None:
             loop = ServedJob(folder / "loop", stack, is_closed=True)
             with ExitStack() as shorter:
                 alone = ServedJob(folder / "alone", shorter, is_closed=False)
-                figures = medians([peak(loop, alone, round_s) for _ in range(rounds)])
+                figures = medians([measure_peak(loop, alone, round_s) for _ in range(rounds)])
             per_s = min(STEADY_PER_S, STEADY_SHARE * figures["loop_requests_per_s"])
-            figures |= steady(loop, steady_s, per_s)
+            figures |= measure_steady(loop, steady_s, per_s)
             loop.catch_up()
             expected, trained = loop.responses * CANDIDATES, loop.trained()
         notify("comparing impressions with examples …")

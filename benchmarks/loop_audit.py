@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.ingest.arrow import where
-from trilith.ingest.joiner.keys import keys_of
+from trilith.ingest.arrow import filter_rows
+from trilith.ingest.joiner.keys import compute_join_keys
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import only_counted
+from trilith.ingest.stream.events import count_only_mask
 from trilith.job import load_job
-from trilith.job.planner import resolve
-from trilith.model.columns.packed import unpack
+from trilith.job.planner import resolve_plan
+from trilith.model.columns.packed import unpack_column
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,16 +36,16 @@ def audit(job: Path) -> tuple[Checksum, Checksum]:
     began = job.parent / "began" / job.name
     began.parent.mkdir()
     began.write_bytes(job.read_bytes())
-    spec = resolve(load_job(began), follow=True).examples.features
+    spec = resolve_plan(load_job(began), follow=True).examples.features
     statistics = spec.statistics
     if statistics is None:
         raise ValueError("the job has no statistics")
 
     def served(records: pa.RecordBatch) -> F32:
-        return unpack(records.column(statistics.column), len(statistics.inputs))[0]
+        return unpack_column(records.column(statistics.column), len(statistics.inputs))[0]
 
     def trained(records: pa.RecordBatch) -> F32:
-        return statistics.within(spec.extract(records, np.zeros(len(records), np.int64)).dense)
+        return statistics.inputs_view(spec.extract(records, np.zeros(len(records), np.int64)).dense)
 
     streams = job.parent / "events"
     return _checksum(streams / "impressions", served), _checksum(streams / "examples", trained)
@@ -54,13 +54,13 @@ def audit(job: Path) -> tuple[Checksum, Checksum]:
 def _checksum(stream: Path, inputs_of: Callable[[pa.RecordBatch], F32]) -> Checksum:
     source, count, total = LogSource(stream, follow=False), 0, 0
     for chunk in (chunk for name in source.partitions() for chunk in source.read(name, 0)):
-        is_counter = only_counted(chunk.columns)
-        records = chunk.columns if is_counter is None else where(chunk.columns, ~is_counter)
+        is_counter = count_only_mask(chunk.columns)
+        records = chunk.columns if is_counter is None else filter_rows(chunk.columns, ~is_counter)
         if records.num_rows:
             bits = inputs_of(records).view(np.uint32)
             factors = np.random.default_rng(0).integers(1 << 63, size=bits.shape[1], dtype="u8")
             hashes = (np.einsum("ij,j->i", bits, factors * 2 + 1) + 1) * (
-                keys_of(records)[0][:, 0] | 1
+                compute_join_keys(records)[0][:, 0] | 1
             )
             count, total = count + records.num_rows, total + int(hashes.sum())
     return Checksum(count, total % (1 << 64))

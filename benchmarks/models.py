@@ -104,7 +104,7 @@ def main() -> None:
         write_data(folder / "small.parquet", 1_000)
         weekly = write_job(folder, "weekly", "large.parquet", model={"kind": "fm", "dim": 16})
         run("train", weekly, "--quiet", "--no-report")
-        OfflineStore.at(str(folder / "store-weekly")).create_snapshot("first")
+        OfflineStore.open(str(folder / "store-weekly")).create_snapshot("first")
         rest: dict[str, Any] = {"base": {"job": "weekly.yaml"}, "model": {"kind": "logistic"}}
         others = [write_job(folder, name, "small.parquet", **rest) for name in _SHARES]
         for other in others:

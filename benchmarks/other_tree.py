@@ -115,7 +115,9 @@ class Child:
         wall_s = time.perf_counter() - self._begun_s
         code = self._process.returncode = os.waitstatus_to_exitcode(status)
         if code not in allowed:
-            raise ChildError(f"{self._ending(code, timeout_s)}: {self._title}\n{self.said()}")
+            raise ChildError(
+                f"{self._describe_exit(code, timeout_s)}: {self._title}\n{self.said()}"
+            )
         stdout, cpu_s = self._out.read_text(errors="replace"), usage.ru_utime + usage.ru_stime
         return Finished(wall_s, 1024 * usage.ru_maxrss, stdout, cpu_s)
 
@@ -129,7 +131,7 @@ class Child:
         return "\n".join(lines)
 
     @staticmethod
-    def _ending(code: int, timeout_s: float) -> str:
+    def _describe_exit(code: int, timeout_s: float) -> str:
         if code == -signal.SIGKILL:
             return f"killed after the timeout of {timeout_s:g} s"
         return f"exit code {code}"
@@ -163,7 +165,7 @@ class Tree:
         found: dict[str, Any] = json.loads(self.run([*self._trilith, "job", "schema"]).stdout)
         return found
 
-    def knows(self, section: str, key: str) -> bool:
+    def has_job_key(self, section: str, key: str) -> bool:
         """Whether a section of its job files has a key. section: with dots between what holds what."""
         options = [self._schema]
         for name in section.split("."):
@@ -175,7 +177,9 @@ class Tree:
     def write_job(self, file: Path, text: str) -> Path:
         """Write a job file with its keys as this tree spells them; the file."""
         for section, spellings in SPELLINGS:
-            known = next((key for key in spellings if self.knows(section, key)), spellings[-1])
+            known = next(
+                (key for key in spellings if self.has_job_key(section, key)), spellings[-1]
+            )
             text = re.sub(rf"\b(?:{'|'.join(spellings)}):", f"{known}:", text)
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text, encoding="utf-8")

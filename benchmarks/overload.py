@@ -28,7 +28,7 @@ CALLERS = 8
 DEADLINE_S = 0.2
 
 
-def _server_on_a_core_of_its_own() -> tuple[Server, bool]:
+def _start_pinned_server() -> tuple[Server, bool]:
     """The server, and whether there are enough cores for that."""
     cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
     if len(cores) < 2:
@@ -44,7 +44,7 @@ def main() -> None:
     options = parse_options(__doc__ or "")
     turns, turn_s = (1, 2.0) if options.quick else (5, 5.0)
     requests, _ = make_requests()
-    server, has_own_core = _server_on_a_core_of_its_own()
+    server, has_own_core = _start_pinned_server()
     served: list[float] = []
     sent: list[float] = []
     rejections: list[float] = []

@@ -30,7 +30,7 @@ from trilith.serving.config import ServingConfig
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_store import TableStore
-from trilith.serving.replica.served_blocks import served_blocks
+from trilith.serving.replica.served_blocks import make_block_preprocessor
 from trilith.serving.server.server import PredictServer
 from trilith.serving.sharded.other_parts import OtherParts
 from trilith.serving.sharded.part import Part
@@ -59,20 +59,20 @@ def _replica(buckets: BucketRange) -> Replica:
         {TABLE: lambda: TableStore(table, seed=1)},
         SystemClock(),
         dense=model.dense_shapes(),
-        prepare=served_blocks([], buckets=buckets),
+        prepare=make_block_preprocessor([], buckets=buckets),
     )
     replica.apply(first_block(model))
     return replica
 
 
-def hold(part: Part) -> None:
+def serve_part(part: Part) -> None:
     """Hand out the rows of a part until the input ends."""
     with RowsServer(_replica(part.buckets), part, ServingConfig()) as server:
         notify(str(server.port))
         sys.stdin.read()
 
 
-def respond(ports: Sequence[str]) -> None:
+def serve_predictions(ports: Sequence[str]) -> None:
     """Hold part 1, and predict with the others' rows at these ports, until the input ends."""
     parts = 1 + len(ports)
     replica, clock = _replica(Part(1, parts).buckets), SystemClock()
@@ -102,9 +102,9 @@ def main() -> None:
     """Run all, and print the figures; or serve what the command line says."""
     match sys.argv[1:]:
         case ["hold", part]:
-            return hold(Part.parse(part))
+            return serve_part(Part.parse(part))
         case ["answer", *ports]:
-            return respond(ports)
+            return serve_predictions(ports)
     options = parse_options(__doc__ or "")
     turns, turn_s = (1, 0.5) if options.quick else (5, 2.0)
     requests, _ = make_requests()

@@ -135,15 +135,17 @@ def _features() -> Iterator[tuple[dict[str, Any], dict[str, Any], list[dict[str,
     """
     rng = np.random.default_rng(3)
     for _ in range(REQUESTS):
-        context = {name: values_of(name, _drawn(rng, ids, 1))[0] for name, ids in CONTEXT.items()}
+        context = {
+            name: values_of(name, _draw_ids(rng, ids, 1))[0] for name, ids in CONTEXT.items()
+        }
         columns = {
-            name: values_of(name, _drawn(rng, ids, SIZE)) for name, ids in CANDIDATES.items()
+            name: values_of(name, _draw_ids(rng, ids, SIZE)) for name, ids in CANDIDATES.items()
         }
         candidates = [{name: column[i] for name, column in columns.items()} for i in range(SIZE)]
         yield context, columns, candidates
 
 
-def _drawn(rng: np.random.Generator, ids: int, count: int) -> np.ndarray:
+def _draw_ids(rng: np.random.Generator, ids: int, count: int) -> np.ndarray:
     return (ids * rng.random(count) ** 3).astype(np.int64)
 
 
@@ -201,7 +203,7 @@ def _in_threads(work: object, count: int) -> None:
 
 
 @contextlib.contextmanager
-def started(requests: Sequence[bytes]) -> Iterator[dict[str, Server]]:
+def running_servers(requests: Sequence[bytes]) -> Iterator[dict[str, Server]]:
     """All servers. The bare one returns what the others do."""
     with contextlib.ExitStack() as stack:
         servers = {kind: Server(kind) for kind in ("lr", "fm", "deepfm", "counted")}
@@ -216,11 +218,11 @@ def started(requests: Sequence[bytes]) -> Iterator[dict[str, Server]]:
         yield servers
 
 
-def against_usual_stack(
+def compare_with_baseline(
     ours: Server, packed: Sequence[bytes], plain: Sequence[bytes], turns: int, turn_s: float
 ) -> Figures:
     """DeepFM here and there, in turn."""
-    if lacking := usual_stack.missing():
+    if lacking := usual_stack.missing_dependencies():
         notify(f"predict_vs_usual_stack is skipped; install {', '.join(lacking)}")
         return {}
     found = []
@@ -257,7 +259,7 @@ def main() -> None:
     rates: dict[str, list[float]] = {}
     p50s: dict[str, list[float]] = {}
     p99s: dict[str, list[float]] = {"quiet": [], "syncing": []}
-    with started(packed) as servers:
+    with running_servers(packed) as servers:
         for _ in range(turns):
             for kind, server in servers.items():
                 rates.setdefault(kind, []).append(closed_loop(server, packed, CALLERS, turn_s)[0])
@@ -271,7 +273,7 @@ def main() -> None:
                 with contextlib.closing(HttpCallers(servers[kind])) as callers:
                     rate = closed_loop(callers, plain, CALLERS, turn_s)[0]
                 rates.setdefault(f"{prefix}http", []).append(rate)
-        usual = against_usual_stack(servers["deepfm"], packed, plain, turns, turn_s)
+        usual = compare_with_baseline(servers["deepfm"], packed, plain, turns, turn_s)
         half = median(rates["deepfm"]) / 2
         for _ in range(turns):
             for name, per_s in (("quiet", 0), ("syncing", ROWS_PER_S)):

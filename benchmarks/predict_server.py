@@ -104,11 +104,11 @@ def features(kind: str = "deepfm") -> FeatureSpec:
     ids = tuple(Categorical(name, name, slot, TABLE) for slot, name in enumerate(names, start=1))
     if kind != "counted":
         return FeatureSpec(ids)
-    statistics = _dozen()
+    statistics = _dozen_statistics()
     return FeatureSpec((*ids, *statistics.inputs), enrichers=(statistics,))
 
 
-def _dozen() -> Statistics:
+def _dozen_statistics() -> Statistics:
     """Of items: what an hour and a day say of views and clicks, when that was, and how it is to the page."""
     item = CounterKey(("item_id",))
     windows_s = (_HOUR_S, _DAY_S)
@@ -174,7 +174,7 @@ def first_block(model: Model, kind: str = "deepfm") -> Block:
     tables = {TABLE: _delta(fids, weights)}
     statistics = features(kind).statistics
     if statistics is not None:
-        tables[statistics.table] = _counted(statistics, now_us)
+        tables[statistics.table] = _statistics_delta(statistics, now_us)
     return Block(
         model="bench",
         shard=0,
@@ -191,7 +191,7 @@ def first_block(model: Model, kind: str = "deepfm") -> Block:
     )
 
 
-def _counted(statistics: Statistics, now_us: int) -> TableDelta:
+def _statistics_delta(statistics: Statistics, now_us: int) -> TableDelta:
     """What was counted of every item lately: each was shown some hundred times."""
     slot = 1 + [*CONTEXT, *CANDIDATES].index("item_id")
     fids = column_fids(

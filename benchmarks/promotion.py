@@ -159,7 +159,7 @@ def main() -> None:
             with AdminClient(admin_address(folder / "store-champion")) as job:
                 while job.status().state != "finished" or not client.get_model().ready:
                     pause.wait(0.1)
-                drawn = SyntheticRequests(candidates=CANDIDATES).requests(
+                drawn = SyntheticRequests(candidates=CANDIDATES).generate(
                     client.get_model().features, np.random.default_rng(1)
                 )
                 requests = [next(drawn) for _ in range(500)]

@@ -30,11 +30,11 @@ from trilith.base.clock import SystemClock
 from trilith.base.machine import available_cpus
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
-from trilith.model.model import prepare_to_serve
+from trilith.model.model import prepare_for_inference
 from trilith.model.pipeline import Pipeline
 from trilith.ps.shard.shard import Shard
 
@@ -69,10 +69,10 @@ def plan_of(arrow: Path, records: int, batch_size: int, model: dict[str, Any]) -
         "train": {"batch_size": batch_size, "grain": "batch"},
         "admin": None,
     }
-    return resolve(parse_job(json.dumps(job), folder=EXAMPLES))
+    return resolve_plan(parse_job(json.dumps(job), folder=EXAMPLES))
 
 
-def learned(plan: Plan) -> tuple[float, Any, int]:
+def train_and_measure(plan: Plan) -> tuple[float, Any, int]:
     """Seconds, the log loss of each quarter of the stream, and how many rows expired."""
     warm_up(plan, duty="training")
     seen: list[Any] = []
@@ -137,7 +137,7 @@ def plain_loop_s(arrow: Path, batch_size: int, threads: int, *, bags: bool) -> f
 def compare_learning(arrow: Path, records: int, batch_size: int, rounds: int) -> Figures:
     """In turn, on one thread and on all."""
     job = partial(plan_of, arrow, records, batch_size)
-    built_in_s, expected, _ = learned(job(BUILT_IN))
+    built_in_s, expected, _ = train_and_measure(job(BUILT_IN))
     metrics: Figures = {}
     for name, threads in (("one_thread", 1), ("all_cores", None)):
         ratios = []
@@ -146,7 +146,7 @@ def compare_learning(arrow: Path, records: int, batch_size: int, rounds: int) ->
                 plain_loop_s(arrow, batch_size, threads or available_cpus(), bags=bags)
                 for bags in (True, False)
             )
-            own_s, curve, expired = learned(job({**MODULE, "threads": threads}))
+            own_s, curve, expired = train_and_measure(job({**MODULE, "threads": threads}))
             ratios.append(plain_s / own_s)
             notify(
                 f"batches of {batch_size:,}, {name}: module {records / own_s:,.0f}, plain {records / plain_s:,.0f}, built in "
@@ -157,7 +157,7 @@ def compare_learning(arrow: Path, records: int, batch_size: int, rounds: int) ->
     return metrics | {f"log_loss_apart_{batch_size}": float(np.abs(curve - expected).max())}
 
 
-def compare_answers(arrow: Path) -> Figures:
+def compare_inference(arrow: Path) -> Figures:
     """The forward pass of 100 candidates, from their rows on."""
     with pa.memory_map(str(arrow)) as file:
         columns = pa.ipc.open_file(file).get_batch(0).slice(0, CANDIDATES)
@@ -168,8 +168,8 @@ def compare_answers(arrow: Path) -> Figures:
         ("built_in", BUILT_IN),
     ):
         plan = plan_of(arrow, CANDIDATES, CANDIDATES, options)
-        model, shard = Pipeline.of(plan.make_model()), Shard(plan.shards[0])
-        notify(f"{name}: ready to serve after {seconds(prepare_to_serve, model.core):.1f} s")
+        model, shard = Pipeline.from_model(plan.make_model()), Shard(plan.shards[0])
+        notify(f"{name}: ready to serve after {seconds(prepare_for_inference, model.core):.1f} s")
         batch = replace(
             plan.examples.assemble(columns, np.zeros(CANDIDATES, np.int64)).batch, labels=None
         )
@@ -193,7 +193,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="trilith-bench-") as folder:
         arrow = Path(folder) / "log.arrow"
         write_log(arrow, records)
-        metrics = compare_answers(arrow)
+        metrics = compare_inference(arrow)
         for batch_size in (256, 4_096):
             metrics |= compare_learning(arrow, records, batch_size, rounds)
     finish(options, metrics)

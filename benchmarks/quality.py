@@ -28,7 +28,7 @@ from benchmarks.harness import finish, notify, parse_options
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.worker.metrics.auc import exact_auc
 
@@ -47,11 +47,11 @@ QUICK_RECORDS = 50_000
 
 def plan_of(model: str, records: int | None) -> Plan:
     """The plan of examples/movielens-MODEL.yaml, stopped after `records` positions."""
-    plan = resolve(load_job(EXAMPLES / f"movielens-{model}.yaml"))
+    plan = resolve_plan(load_job(EXAMPLES / f"movielens-{model}.yaml"))
     return replace(plan, train=replace(plan.train, max_examples=records))
 
 
-def run_ours(model: str, records: int | None, metrics: Figures) -> None:
+def run_trilith(model: str, records: int | None, metrics: Figures) -> None:
     """One pass of one job file."""
     plan = plan_of(model, records)
     warm_up(plan)
@@ -119,7 +119,7 @@ def main() -> None:
             run_vw(name, arguments, text, labels, metrics)
     metrics["vw_log_loss"] = min(metrics[f"vw_{name}_log_loss"] for name in VW_LEARNERS)
     for model in MODELS:
-        run_ours(model, records, metrics)
+        run_trilith(model, records, metrics)
     metrics["fm_auc_above_lr"] = metrics["fm_auc"] - metrics["lr_auc"]
     finish(options, metrics)
 

@@ -34,12 +34,12 @@ from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.job import parse_job
 from trilith.ps.block.block import TableDelta
 from trilith.ps.shard.shard import Shard
-from trilith.ps.state.names import encoded_names
+from trilith.ps.state.names import encode_names
 from trilith.serving.recommend.approximate import IvfIndex
 from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import ItemFactors
 from trilith.serving.recommend.messages import recommend_request
-from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.metrics import ServingMetrics
 
@@ -69,8 +69,8 @@ def compare_searches(n: int) -> Figures:
     notify(f"{n:,} items: grouped in {seconds(groups.extend, items, len(items.fids)):.1f} s")
     searches: dict[str, Callable[[F32], Any]] = {
         "faiss_flat": lambda query: flat.search(query[None], K)[1][0],
-        "exact": lambda query: items.best(query[1:], K, items.is_there),
-        "faiss_ivf": lambda query: groups.best(query[1:], K),
+        "exact": lambda query: items.top_k(query[1:], K, items.is_there),
+        "faiss_ivf": lambda query: groups.top_k(query[1:], K),
     }
     if n <= MOST_IN_GRAPH:
         graph = faiss.IndexHNSWFlat(1 + DIM, 16, faiss.METRIC_INNER_PRODUCT)
@@ -110,7 +110,7 @@ class Shop:
             Shard(plan.shards[0]),
             np.random.default_rng(2),
         )
-        self._replica = replica_of(plan.shards, clock)
+        self._replica = build_replica(plan.shards, clock)
         self._writing = threading.Lock()
         self.n, self.now_s, self.seen_s = n, 1, np.zeros(2 * n, np.int64)
         self._apply(
@@ -123,7 +123,7 @@ class Shop:
             predictor, ServingMetrics(self._replica), clock, 10_000, recommend=plan.serve.recommend
         )
         self._answers.warm_up_model()
-        self.loaded_s = seconds(self._answers.open, wait=True)
+        self.loaded_s = seconds(self._answers.start, wait=True)
         recommender: Any = self._answers.recommender
         settings: Any = plan.serve.recommend
         _wait_for(lambda: n <= settings.exact_up_to or recommender.keeper.groups is not None)
@@ -145,7 +145,7 @@ class Shop:
             )
             rows[:, 0] += worth
             self.seen_s[items] = self.now_s + 1
-            names = encoded_names(fids, items.astype("S48").astype(object))
+            names = encode_names(fids, items.astype("S48").astype(object))
             self._apply(
                 {attributes.table: (kept.fids, kept.updates), **names, "default": (fids, rows)}
             )
@@ -155,7 +155,7 @@ class Shop:
         return np.array(self._answers.recommend(request, self).items, np.int64)
 
     @contextmanager
-    def changing(self) -> Iterator[None]:
+    def changing_items(self) -> Iterator[None]:
         """Items change meanwhile; afterwards it answers no more."""
         done, rng = threading.Event(), np.random.default_rng(3)
 
@@ -204,7 +204,7 @@ def _wait_for(is_so: Callable[[], bool]) -> None:
         time.sleep(0.002)
 
 
-def answer_while_changing(n: int, answers: int) -> Figures:
+def measure_under_updates(n: int, answers: int) -> Figures:
     """Latency, and how long after its block a new item that beats all others is answered."""
     shop = Shop(n, ttl_s=86_400, shortlist=500)
     notify(f"{n:,} items: loaded by a server in {shop.loaded_s:.1f} s")
@@ -213,7 +213,7 @@ def answer_while_changing(n: int, answers: int) -> Figures:
         shop.show(np.array([item]), worth=5.0)
         _wait_for(lambda: item in shop.best(0, K))
 
-    with shop.changing():
+    with shop.changing_items():
         each_ms = [1e3 * seconds(shop.best, user, K) for user in range(answers)]
         fresh_s = [seconds(arrive, item) for item in range(n, n + 9)]
     return {
@@ -227,7 +227,7 @@ def count_wrong(answers: int) -> Figures:
     """Of 20,000 items about half have expired at any time, others four times a second."""
     ttl_s, expired, filtered, returned = 4, 0, 0, 0
     shop = Shop(20_000, ttl_s, shortlist=20)
-    with shop.changing():
+    with shop.changing_items():
         for number in range(answers):
             brands, requested_s = [number % BRANDS, number % 7], shop.now_s
             found = shop.best(number, 10, brand=brands)
@@ -245,7 +245,7 @@ def main() -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     metrics: Figures = {}
     for n in (100_000,) if options.quick else (100_000, 1_000_000, 10_000_000):
-        metrics |= compare_searches(n) | answer_while_changing(n, 2_000)
+        metrics |= compare_searches(n) | measure_under_updates(n, 2_000)
     finish(options, metrics | count_wrong(3_000 if options.quick else 10_000))
 
 

@@ -33,15 +33,15 @@ from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.engine.engine import Engine
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.model.recommender.tables import ITEMS, NEIGHBORS, SEEN, USERS
 from trilith.ps.block.log import payload_bytes
 from trilith.ps.shard.shard import Shard
-from trilith.ps.state.names import name_tables_in
+from trilith.ps.state.names import filter_name_tables
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
-from trilith.serving.replica.row_store import stores_of
+from trilith.serving.replica.row_store import make_factories
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -90,7 +90,7 @@ def job_of(folder: Path, log: pa.Table, keys: dict[str, Any]) -> Path:
 
 def speed(job: Path, name: str) -> Figures:
     """Return the events per second, and per second of the process's CPU time, while a replica syncs."""
-    plan, marks = resolve(load_job(job)), []
+    plan, marks = resolve_plan(load_job(job)), []
 
     def mark(_: object, batch: Batch, __: object) -> None:
         marks.append((batch.size, time.perf_counter(), time.process_time()))
@@ -129,7 +129,7 @@ def _has_reached(client: PredictClient, call: Callable[..., Any], event_ts_us: i
 
 def sync_bytes(job: Path, batches: int) -> Figures:
     """Return the bytes that a replica receives per event, with a model version after every `batches` batches."""
-    plan = resolve(load_job(job))
+    plan = resolve_plan(load_job(job))
     engine, sizes, calls = Engine(plan, SystemClock()), [], itertools.count(1)
 
     def publish() -> None:
@@ -144,9 +144,9 @@ def sync_bytes(job: Path, batches: int) -> Figures:
 
 def memory(job: Path) -> Figures:
     """Return the resident bytes of an item with both lists, of a user, and of a pair of a user and an item."""
-    [spec] = resolve(load_job(job)).shards
+    [spec] = resolve_plan(load_job(job)).shards
     tables = {table.name: table for table in spec.tables}
-    names = name_tables_in(tables)[0]
+    names = filter_name_tables(tables)[0]
     parts = {
         "item": ("default", names, ITEMS, NEIGHBORS, NEIGHBORS),
         "user": ("default", USERS),
@@ -157,7 +157,7 @@ def memory(job: Path) -> Figures:
         table, stamps = tables[name], np.ones(_ROWS_AT_ONCE, np.uint32)
         rows = np.ones((_ROWS_AT_ONCE, table.width), np.float32)
         state = np.zeros((_ROWS_AT_ONCE, table.state_width), np.float32)
-        store: Any = Shard(spec).table(name) if in_shard else stores_of([spec])[name]()
+        store: Any = Shard(spec).table(name) if in_shard else make_factories([spec])[name]()
         prefix, sizes = np.uint64(table.slots[0].slot << 48), []
         for fids in np.arange(2 * _MEASURED_ROWS, dtype=np.uint64).reshape(-1, _ROWS_AT_ONCE):
             store.upsert(fids | prefix, rows, *([state] if in_shard else []), stamps)

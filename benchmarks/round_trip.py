@@ -43,7 +43,7 @@ _SIZES = (8, 500)
 _servers, _partitions = ExitStack(), itertools.count()
 
 
-def _nowhere(*_: object) -> NoReturn:
+def _unsupported(*_: object) -> NoReturn:
     raise NotImplementedError("this shard has no store and no standby")
 
 
@@ -61,7 +61,7 @@ def _batches(rows: int, size: int, side: str) -> list[Push]:
 
 @cache
 def _shard(rows: int) -> ShardServer:
-    shard = ShardServer("bench", open_store=_nowhere, connect=_nowhere, clock=SystemClock())
+    shard = ShardServer("bench", open_store=_unsupported, connect=_unsupported, clock=SystemClock())
     shard.restore(1, ShardSpec("bench", (TableSpec("t", _WIDTH, AdaGrad()),)), 1, None)
     shard.lead(1, 1, epoch=0)
     shard.push(_push(np.arange(rows), "fill", 0))
@@ -86,12 +86,14 @@ def _local_s(rows: int, size: int) -> float:
     return time.process_time() - began_s
 
 
-def _turn(child: ProcessPoolExecutor, client: RoutingClient, rows: int, size: int) -> list[float]:
+def _measure_round(
+    child: ProcessPoolExecutor, client: RoutingClient, rows: int, size: int
+) -> list[float]:
     """Return the CPU seconds of the shard, of the worker, and of the same calls without a connection."""
     pushes = _batches(rows, size, "remote")
     shard_s, worker_s = child.submit(time.process_time).result(), time.process_time()
     for push, after in itertools.pairwise(pushes):
-        with client.bundled():
+        with client.coalesce_requests():
             pushed = client.begin_push(push)
             pulled = client.begin_pull({"t": after.rows["t"].fids}, dense=True)
         pushed.result()
@@ -108,12 +110,12 @@ def main() -> None:
     metrics: Figures = {}
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as child:
         for name, size in itertools.product(("plain", "tls"), _SIZES):
-            access = DataAccess.draw(clock, encrypt=name == "tls")
+            access = DataAccess.generate(clock, encrypt=name == "tls")
             address = child.submit(_start, rows, access).result()
             handle = RemoteShard(address, 0, 1, token=access.token, tls=access.tls, clock=clock)
             with closing(RoutingClient([handle])) as client:
                 # The first turn warms up.
-                samples = [_turn(child, client, rows, size) for _ in range(1 + turns)][1:]
+                samples = [_measure_round(child, client, rows, size) for _ in range(1 + turns)][1:]
             child.submit(_stop).result()
             shard_us, worker_us, local_us = (
                 1e6 * median([*column]) / _TRIPS for column in zip(*samples, strict=True)

@@ -275,7 +275,7 @@ def measure(rows: int, served_as: str, updated_one_in: int) -> dict[str, Figures
     return run.steps
 
 
-def passes(results: dict[int, dict[str, Figures]]) -> bool:
+def check_targets(results: dict[int, dict[str, Figures]]) -> bool:
     """Report each step's growth in cost per row, and return whether all targets are met."""
     small, large = min(results), max(results)
     is_met = not any(
@@ -319,7 +319,7 @@ def main() -> None:
         if options.json is not None:
             options.json.parent.mkdir(parents=True, exist_ok=True)
             options.json.write_text(json.dumps(results, indent=2) + "\n")
-    sys.exit(0 if passes(results) else "a target was missed")
+    sys.exit(0 if check_targets(results) else "a target was missed")
 
 
 if __name__ == "__main__":

@@ -222,7 +222,7 @@ def warm_up(rows: Sequence[Row], log: Path, model: str) -> None:
         measure(local, log, model, "--max-examples", str(_WARM_UP_EXAMPLES))
 
 
-def started(row: Row, log: Path, model: str, examples: int, folder: Path) -> Row:
+def resumed_row(row: Row, log: Path, model: str, examples: int, folder: Path) -> Row:
     """Return a row that resumes after this many examples. Rows of one kind share a store within `folder`."""
     result = folder / f"start-{row.shards}-{row.statistics}" / "result.json"
     row = replace(row, start=result.with_name("store"))
@@ -304,7 +304,9 @@ def main() -> None:
             notify("compiling kernels")
             warm_up(rows, log, options.model)
         if options.after:
-            rows = [started(row, log, options.model, options.after, Path(folder)) for row in rows]
+            rows = [
+                resumed_row(row, log, options.model, options.after, Path(folder)) for row in rows
+            ]
         work = measure_all(rows * options.rounds, log, options.model, options.json)
         counts, seconds = work.reshape(2, options.rounds, -1)
         report_ratios("whole", rows, counts / seconds)

@@ -38,6 +38,6 @@ def serving(job: Path) -> Iterator[tuple[int, str]]:
 def admin_address(store: Path) -> str:
     """Of the job that runs on a store, once it has begun."""
     pause = threading.Event()
-    while (found := OfflineStore.at(str(store)).admin_address()) is None:
+    while (found := OfflineStore.open(str(store)).admin_address()) is None:
         pause.wait(0.1)
     return found

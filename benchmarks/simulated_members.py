@@ -20,7 +20,7 @@ import numpy as np
 from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError, PsError
 from trilith.base.fingerprint import code_fingerprint
-from trilith.cluster.coordinator.pace import beat_s
+from trilith.cluster.coordinator.pace import heartbeat_s
 from trilith.cluster.fleet.ray import ray_fleet, watch
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
@@ -32,12 +32,12 @@ from trilith.ps.stream import Span
 from trilith.serving.heartbeat import ReplicaHeartbeat
 from trilith.serving.replica_process import BEAT_S as REPLICA_BEAT_S
 from trilith.worker.actor import WorkerHello
-from trilith.worker.guard.observation import Observation, Observed, ObservedColumns
+from trilith.worker.guard.observation import Observation, ObservedColumns, ObservedWindows
 from trilith.worker.heartbeat_thread import HeartbeatThread, WorkerIdentity
 from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.metrics.heads import new_metrics
-from trilith.worker.stages import Stages
-from trilith.worker.state import WorkerState, state_in
+from trilith.worker.stages import StageTimer
+from trilith.worker.state import WorkerState, read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -77,7 +77,7 @@ class MetricsStream:
         spec = plan.train.metrics
         self._random = np.random.default_rng(seed)
         self._metrics = new_metrics(spec)
-        self._columns = ObservedColumns.of(plan.examples.features.layout, spec)
+        self._columns = ObservedColumns.from_layout(plan.examples.features.layout, spec)
         self._window_us = round(plan.guard.window_s * 1e6)
         self._offset = 0
         hours = np.repeat(np.arange(-spec.keep_windows, 0), 20 * _SLATE)
@@ -96,10 +96,10 @@ class MetricsStream:
         self._count(np.full(events, now_us))
         number, new = now_us // self._window_us, self._observation(1_000)
         windows = self._windows
-        windows[number] = windows[number].plus(new) if number in windows else new
+        windows[number] = windows[number].merged_with(new) if number in windows else new
         self._windows = dict(list(windows.items())[-_GUARD_WINDOWS:])
         self.metrics = self._metrics.to_dict()
-        self.observed = Observed(now_us, min(self._windows), dict(self._windows))
+        self.observed = ObservedWindows(now_us, min(self._windows), dict(self._windows))
 
     def _count(self, times_us: np.ndarray) -> None:
         random, n = self._random, len(times_us)
@@ -119,7 +119,7 @@ class MetricsStream:
 class _PatientCoordination(ActorCoordination):
     """Never replaces the coordinator: an overloaded one is to be measured too."""
 
-    def _record_silence(self, *_: object, **__: object) -> None:
+    def _handle_heartbeat_timeout(self, *_: object, **__: object) -> None:
         pass
 
 
@@ -129,13 +129,13 @@ class SimulatedWorker:
     def __init__(self, plan: Plan, number: int, stream: MetricsStream, began_s: float) -> None:
         clock, settings = SystemClock(), WorkerSettings(plan.train.metrics)
         self._stream, self._began_s, self._every_s = stream, began_s, settings.state_every_s
-        self._stages = Stages(clock)
+        self._stages = StageTimer(clock)
         self.heartbeats = HeartbeatThread(
             _identity(number),
             _PatientCoordination(plan.name, clock, plan.cluster.hang_timeout_s),
             clock,
             self._stages,
-            beat_s(plan.cluster.workers),
+            heartbeat_s(plan.cluster.workers),
         )
         self._generation: int | None = None
         self._own: Sequence[str] = ()
@@ -148,7 +148,7 @@ class SimulatedWorker:
     def step(self, partitions: Sequence[str], *, trains: bool) -> None:
         """Obey the latest response. If the worker trains, update its state when that is due or requested."""
         heartbeats = self.heartbeats
-        seen, desired = heartbeats.received, heartbeats.desired
+        seen, desired = heartbeats.received, heartbeats.desired_state
         if desired is None or desired.assignment is None:
             return
         if desired.assignment.generation != self._generation:
@@ -156,7 +156,7 @@ class SimulatedWorker:
                 desired.assignment.generation,
                 desired.assignment.partitions,
             )
-            heartbeats.take_up(desired.assignment, None)
+            heartbeats.set_assignment(desired.assignment, None)
             heartbeats.set_phase(seen, "learning")
         is_requested = desired.state_request != self._responded
         if trains and (is_requested or time.monotonic() - self._kept_s >= self._every_s):
@@ -168,12 +168,12 @@ class SimulatedWorker:
                 self._stream.metrics, positions=positions, examples=offset, event_ts_us=now_us
             )
             self._stages.add("compute", self._every_s)
-            self._stages.moved()
-            heartbeats.count(offset, now_us)
-            heartbeats.keep(state, dict(positions), self._stream.observed)
+            self._stages.record_progress()
+            heartbeats.set_progress(offset, now_us)
+            heartbeats.set_reported_state(state, dict(positions), self._stream.observed)
         if is_requested:
             self._responded = desired.state_request
-            heartbeats.respond(desired.state_request)
+            heartbeats.ack_state_request(desired.state_request)
 
 
 def run_workers(plan: Plan, began_s: float, stop: threading.Event) -> None:
@@ -192,7 +192,7 @@ def run_workers(plan: Plan, began_s: float, stop: threading.Event) -> None:
         for worker in workers:
             stack.enter_context(worker.heartbeats)
             time.sleep(
-                beat_s(len(workers)) / len(workers)
+                heartbeat_s(len(workers)) / len(workers)
             )  # Real workers do not start at the same instant.
         advanced_s, training = 0.0, 0
         while not stop.wait(_POLL_S):
@@ -305,24 +305,28 @@ class MeasuredCoordinator(CoordinatorActor):
         def find(name: str, *_: object, **__: object) -> _CrowdHandle:
             return _CrowdHandle(crowd, name.partition(".")[2])
 
-        setattr(ray_fleet, "make_member", find)  # noqa: B010
-        setattr(watch, "process_of", lambda _: None)  # noqa: B010
+        setattr(ray_fleet, "make_member_actor", find)  # noqa: B010
+        setattr(watch, "actor_process", lambda _: None)  # noqa: B010
         super().__init__(*args)
 
     def usage(self) -> dict[str, float]:
         """Return the CPU seconds of this process, all threads included, and counters of the work done."""
-        coordinator = self._in_charge().coordinator
+        coordinator = self._require_running_job().coordinator
         job = coordinator.job
-        state = None if job.store.newest is None else state_in(job.store.newest)
+        state = None if job.store.newest is None else read_worker_state(job.store.newest)
         return {
             "cpu_s": time.process_time(),
             "at_s": time.monotonic(),
             "generation": job.store.generation,
             "epochs": coordinator.checkpoints.seals,
-            "checkpoints": job.store.checkpoints("counting").status().checkpoints,
+            "checkpoints": job.store.require_store("counting").status().checkpoints,
             "workers": len(
-                set(job.ownership.owned().values())
-                & {number for number, worker in job.members.workers().items() if worker.state}
+                set(job.ownership.partition_owners().values())
+                & {
+                    number
+                    for number, worker in job.members.worker_heartbeats().items()
+                    if worker.state
+                }
             ),
             "examples": 0 if state is None else state.examples,
         }

@@ -93,7 +93,7 @@ def _compaction_limit(costs: UnitCosts, job: Job, settings: CompactSection) -> f
     return rate
 
 
-def needs(costs: UnitCosts, job: Job) -> dict[str, int]:
+def required_resources(costs: UnitCosts, job: Job) -> dict[str, int]:
     """Return the least number of processes or machines of each role."""
     worker_s = costs.worker_example_s + (job.shards - 1) * costs.worker_call_s / job.batch_size
     found = {
@@ -135,7 +135,10 @@ def main() -> None:
         )
         for name, rate in limits(costs, variant).items():
             notify(f"{rate:14,.0f}  {name}{' (too low)' if rate < job.events_per_s else ''}")
-    finish(options, {**asdict(costs), **needs(costs, job), "load_average": os.getloadavg()[0]})
+    finish(
+        options,
+        {**asdict(costs), **required_resources(costs, job), "load_average": os.getloadavg()[0]},
+    )
 
 
 if __name__ == "__main__":

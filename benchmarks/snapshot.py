@@ -32,18 +32,18 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 import numpy as np
 
-from benchmarks.click_load import BATCH, Stream, deepfm, fill, plan_of, running, shard_spec
+from benchmarks.click_load import BATCH, Stream, deepfm, fill, plan_of, running_job, shard_spec
 from benchmarks.harness import finish, median, notify, parse_options, seconds
 from trilith.base.clock import SystemClock
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.job.warmup import warm_up
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.compaction import compact
-from trilith.ps.store.names import BLOCKS, base_name, block_name, cursor_of
+from trilith.ps.store.names import BLOCKS, base_name, block_name, parse_cursor
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.worker.learners import BatchLearner
-from trilith.worker.stages import Stages
+from trilith.worker.stages import StageTimer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -85,8 +85,8 @@ def learn(learner: BatchLearner, stream: Iterator[Ready], turn_s: float) -> Seen
     begin = now = time.perf_counter()
     while now - begin < turn_s:
         stood_s, ran_s, before = queued_s(), time.thread_time(), time.perf_counter()
-        learner.offer(next(stream))
-        learner.advance()
+        learner.enqueue(next(stream))
+        learner.train_next()
         learner.collect()
         now = time.perf_counter()
         seen.batches_s.append(now - before)
@@ -101,8 +101,8 @@ def train_while_sealing(
     job: SavedJob, location: Location, rows: int, turn_s: float, rounds: int, metrics: Figures
 ) -> None:
     """Turns with and without saving."""
-    learner = BatchLearner(deepfm(), job.client, 0, Stages(SystemClock()))
-    stream = Stream(rows, 32 if rows < 1_000_000 else 150).endless()
+    learner = BatchLearner(deepfm(), job.client, 0, StageTimer(SystemClock()))
+    stream = Stream(rows, 32 if rows < 1_000_000 else 150).endless_batches()
     learn(learner, stream, min(turn_s, 2.0))
     ratios: list[float] = []
     added_s: list[float] = []
@@ -111,9 +111,9 @@ def train_while_sealing(
     for number in range(rounds):
         turns: dict[bool, Seen] = {}
         for saving in (number % 2 == 0, number % 2 == 1):
-            with job.checkpoints.alone():
+            with job.checkpoints.exclusive():
                 before = job.checkpoints.commit_all()
-                with job.store.maintenance_held():
+                with job.store.maintenance_paused():
                     pass  # what the turn before began has ended
                 if not saving:
                     turns[saving] = learn(learner, stream, turn_s)
@@ -150,19 +150,19 @@ def saved_between(location: Location, first: Manifest, last: Manifest) -> tuple[
     """Rows in the blocks after one checkpoint, up to another, and their bytes in the store."""
     rows = n_bytes = 0
     for info in location.list(BLOCKS):
-        at = cursor_of(info.name)
+        at = parse_cursor(info.name)
         if at is not None and first.at.epoch < at.epoch <= last.at.epoch:
             n_bytes += info.size
             rows += sum(table.fids.size for table in read_block(location, 0, at).tables.values())
     return rows, n_bytes
 
 
-def drop(path: Path) -> None:
+def remove_if_exists(path: Path) -> None:
     """Remove a file where it is there."""
     path.unlink(missing_ok=True)
 
 
-def compaction(
+def measure_compaction(
     root: Path, location: Location, manifest: Manifest, rounds: int, metrics: Figures
 ) -> None:
     """The newest chain into a new base, against copying the same files into one."""
@@ -175,12 +175,12 @@ def compaction(
     target, made = root / "copied", root / base_name(chain.shard, chain.cursor)
     ratios, copied_s, compacted_s = [], [], []
     for _ in range(rounds):
-        drop(target)
-        drop(made)
+        remove_if_exists(target)
+        remove_if_exists(made)
         copied_s.append(seconds(copy, paths, target))
         compacted_s.append(seconds(compact, location, chain, memory_bytes=512 << 20))
         ratios.append(copied_s[-1] / compacted_s[-1])
-    drop(target)
+    remove_if_exists(target)
     notify(
         f"compaction of {size / 1e6:,.0f} MB ({len(paths)} files): {median(compacted_s):.2f} s, "
         f"copying {median(copied_s):.2f} s"
@@ -201,7 +201,7 @@ def copy(paths: list[Path], target: Path) -> None:
         os.fsync(out.fileno())
 
 
-def restoring(
+def measure_restore(
     root: Path, location: Location, manifest: Manifest, rounds: int, metrics: Figures
 ) -> None:
     """A commit that is one base, restored, against np.fromfile of that file."""
@@ -225,9 +225,9 @@ def restoring(
     metrics["restored_mb"] = size / 1e6
 
 
-def resharding(store: Path, rows: int, rounds: int, metrics: Figures) -> None:
+def measure_resharding(store: Path, rows: int, rounds: int, metrics: Figures) -> None:
     """Four shards' bases restored as three."""
-    with running(plan_of(store, 4, NEVER)) as job:
+    with running_job(plan_of(store, 4, NEVER)) as job:
         fill(job.client, rows)
         manifest = commit_bases(job)
     gc.collect()
@@ -240,7 +240,7 @@ def resharding(store: Path, rows: int, rounds: int, metrics: Figures) -> None:
 
 def commit_bases(job: SavedJob) -> Manifest:
     """A checkpoint whose chains are bases alone."""
-    with job.checkpoints.alone():
+    with job.checkpoints.exclusive():
         job.checkpoints.commit_all()
         job.store.maintenance.compact_now()
         return job.checkpoints.commit_chains()
@@ -259,19 +259,19 @@ def main() -> None:
         notify("compiling kernels")
         warm_up(plan)
         location = open_location(str(root))
-        with running(plan) as job:
+        with running_job(plan) as job:
             notify(f"filling {rows:,} rows")
             fill(job.client, rows)
             commit_bases(job)
             train_while_sealing(job, location, rows, turn_s, rounds, metrics)
-            with job.checkpoints.alone():
+            with job.checkpoints.exclusive():
                 manifest = job.checkpoints.commit_all()
-                with job.store.maintenance_held():
-                    compaction(root, location, manifest, rounds, metrics)
+                with job.store.maintenance_paused():
+                    measure_compaction(root, location, manifest, rounds, metrics)
                 manifest = commit_bases(job)
         gc.collect()
-        restoring(root, location, manifest, rounds, metrics)
-        resharding(Path(folder) / "shards", rows, rounds, metrics)
+        measure_restore(root, location, manifest, rounds, metrics)
+        measure_resharding(Path(folder) / "shards", rows, rounds, metrics)
     finish(options, metrics)
 
 

@@ -45,7 +45,7 @@ from tests.home import use_temporary_home
 from tests.ports import free_port
 from trilith.base.clock import SystemClock
 from trilith.base.units import parse_duration
-from trilith.cluster.fleet.ray.launch import running
+from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.names import NAMESPACE, member_name
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.events_service.client import EventsClient
@@ -53,8 +53,8 @@ from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
-from trilith.tools.load.open_loop import OK, LoadSettings, load_servers
-from trilith.tools.load.ramp import best, ramp
+from trilith.tools.load.open_loop import OK, LoadSettings, run_load_test
+from trilith.tools.load.ramp import best_passing_step, find_max_rate
 from trilith.tools.load.summary import summarize
 from trilith.tools.load.synthetic import SyntheticRequests
 
@@ -222,11 +222,11 @@ def soak(duration_s: float, rate_per_s: float | None) -> Figures:
         job = JobText.read(write_job(folder, serve, events), spread=ProcessCounts(), serve=True)
         address = stack.enter_context(one_node())
         run = stack.enter_context(
-            running(job, address, wanted=ResumeSpec(), notify=notify, step=notify)
+            launch_job(job, address, wanted=ResumeSpec(), notify=notify, step=notify)
         )
         stack.enter_context(feeding(f"127.0.0.1:{events}"))
         has_begun = threading.Event()
-        run.follow(has_begun, lambda _: has_begun.set(), hold=True)
+        run.monitor(has_begun, lambda _: has_begun.set(), hold=True)
         addresses = [f"127.0.0.1:{port}" for port in (serve, serve + 1)]
         pause = threading.Event()
         while not all(map(_is_ready, addresses)):
@@ -236,13 +236,13 @@ def soak(duration_s: float, rate_per_s: float | None) -> Figures:
         pause.wait(2 * TTL_S)
         rate_per_s = rate_per_s or LOAD * _capacity(addresses[0], requests)
         load = LoadSettings(rate_per_s, FULL_S + duration_s, DEADLINE_S)
-        return _loaded(addresses, requests, load)
+        return _measure_under_load(addresses, requests, load)
 
 
 def _requests(addresses: Sequence[str]) -> list[pb.PredictRequest]:
     with PredictClient(addresses) as client:
         features = client.get_model().features
-    made = SyntheticRequests(CANDIDATES, ids=IDS).requests(features, np.random.default_rng(2))
+    made = SyntheticRequests(CANDIDATES, ids=IDS).generate(features, np.random.default_rng(2))
     return list(islice(made, _REQUESTS))
 
 
@@ -250,15 +250,15 @@ def _capacity(address: str, requests: Sequence[pb.PredictRequest]) -> float:
     """The highest rate at which one replica answers 99 % within 0.1 s."""
     clock, settings = SystemClock(), LoadSettings(100.0, 3.0, 0.1)
     with PredictClient(address) as client:
-        steps = ramp(
-            lambda rate: load_servers(
+        steps = find_max_rate(
+            lambda rate: run_load_test(
                 client, requests, replace(settings, rate_per_s=rate), clock=clock
             ),
             settings.rate_per_s,
             0.99,
             threading.Event(),
         )
-    highest = best(steps)
+    highest = best_passing_step(steps)
     if highest is None:
         raise RuntimeError(
             "the replica missed its deadline at every rate because the machine is busy; pass --rate"
@@ -267,7 +267,7 @@ def _capacity(address: str, requests: Sequence[pb.PredictRequest]) -> float:
     return highest.rate_per_s
 
 
-def _loaded(
+def _measure_under_load(
     addresses: Sequence[str], requests: Sequence[pb.PredictRequest], settings: LoadSettings
 ) -> Figures:
     processes, stop = Processes(), threading.Event()
@@ -277,11 +277,11 @@ def _loaded(
         watching.start()
         began_s = clock.monotonic_s()
         try:
-            recording = load_servers(client, requests, settings, clock=clock)
+            recording = run_load_test(client, requests, settings, clock=clock)
         finally:
             stop.set()
             watching.join()
-    _say_failures(recording, [at_s - began_s for at_s in processes.killed_s])
+    _report_failures(recording, [at_s - began_s for at_s in processes.killed_s])
     load = summarize(recording)
     for status, fault in load.faults.items():
         notify(f"{status}: {fault}")
@@ -308,7 +308,7 @@ def _loaded(
     }
 
 
-def _say_failures(recording: Recording, killed_s: Sequence[float]) -> None:
+def _report_failures(recording: Recording, killed_s: Sequence[float]) -> None:
     """When each failed request was due, and how long after a replica was killed."""
     failed = [at for at, status in enumerate(recording.statuses) if status not in ("", OK)]
     for at in failed[:_FAILURES_SAID]:

@@ -98,13 +98,13 @@ def plain_parquet(path: Path) -> int:
         return sum(batch.num_rows for batch in file.iter_batches(columns=SCHEMA.names))
 
 
-def ours(path: Path, reader: Reader) -> int:
+def read_with_trilith(path: Path, reader: Reader) -> int:
     """Every chunk of one file."""
     [file] = find_files(str(path))
     return sum(len(chunk.offsets) for chunk in reader.read(file, 0))
 
 
-def readers(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
+def compare_readers(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
     """Each of our readers against the plain one."""
     names = SCHEMA.names
     pairs: dict[str, tuple[Callable[[Path], int], Reader]] = {
@@ -115,9 +115,14 @@ def readers(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
     notify(f"{records:,} records{'plain':>12} {'ours':>8}  M records/s")
     for name, (plain, reader) in pairs.items():
         path = folder / f"clicks.{name}"
-        if (plain(path), ours(path, reader)) != (records, records):  # also warms both up
+        if (plain(path), read_with_trilith(path, reader)) != (
+            records,
+            records,
+        ):  # also warms both up
             raise RuntimeError(f"{name}: not every record was read")
-        times = [(seconds(plain, path), seconds(ours, path, reader)) for _ in range(rounds)]
+        times = [
+            (seconds(plain, path), seconds(read_with_trilith, path, reader)) for _ in range(rounds)
+        ]
         plain_s, ours_s = (median(list(column)) for column in zip(*times, strict=True))
         notify(f"{name:<16}{records / plain_s / 1e6:12.2f} {records / ours_s / 1e6:8.2f}")
         metrics[f"{name}_vs_pyarrow"] = plain_s / ours_s
@@ -216,7 +221,7 @@ def main() -> None:
     metrics: Figures = {}
     with tempfile.TemporaryDirectory() as folder:
         write(clicks(records), Path(folder))
-        readers(Path(folder), records, 3 if options.quick else 11, metrics)
+        compare_readers(Path(folder), records, 3 if options.quick else 11, metrics)
         if options.quick:
             many_files(Path(folder), 100_000, 20, 1, metrics)
         else:

@@ -185,7 +185,7 @@ class Site:
                 else:
                     over.wait(_TICK_S)
 
-        with _beside(feed):
+        with _in_background(feed):
             self._next_epoch(ask_s)  # of which only a part was at full speed
             first, made, began_s = self._learned, self._stream.made, self._changed_s
             began_cpu_s = self._cpu_s()
@@ -216,13 +216,13 @@ class Site:
                     self._probes, probe_s = self._probes + 1, now_s + rng.exponential(_PROBE_S)
 
         found = []
-        with _beside(feed):
+        with _in_background(feed):
             while waiting or time.perf_counter() < end_s:
                 # They arrive in order, so the oldest is asked for.
                 if waiting and self._has_arrived(waiting[0][0]):
                     found.append(time.perf_counter() - waiting.popleft()[1])
                 else:
-                    self._ask_later(_CALL_TIMEOUT_S, at_all=not waiting)
+                    self._sleep_and_probe(_CALL_TIMEOUT_S, at_all=not waiting)
         return found
 
     def _cpu_s(self) -> float:
@@ -239,7 +239,7 @@ class Site:
             raise TimeoutError(f"the job has not trained for {_STILL_S:g} s")
         return not response.unknown_fids.get("default", 0)
 
-    def _ask_later(self, after_s: float, *, at_all: bool = True) -> None:
+    def _sleep_and_probe(self, after_s: float, *, at_all: bool = True) -> None:
         time.sleep(after_s)
         if at_all:
             self._has_arrived(self._probes)
@@ -247,16 +247,16 @@ class Site:
     def _next_epoch(self, ask_s: float) -> None:
         before = self._learned
         while self._learned == before:
-            self._ask_later(ask_s)
+            self._sleep_and_probe(ask_s)
 
     def _catch_up(self) -> None:
         self._changed_s = time.perf_counter()
         while self._learned < self._stream.made:
-            self._ask_later(_SELDOM_S)
+            self._sleep_and_probe(_SELDOM_S)
 
 
 @contextlib.contextmanager
-def _beside(work: Callable[[threading.Event], None]) -> Iterator[None]:
+def _in_background(work: Callable[[threading.Event], None]) -> Iterator[None]:
     """Work in a thread, until it is told that the context is left."""
     over = threading.Event()
     with ThreadPoolExecutor(1) as thread:

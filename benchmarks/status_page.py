@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 from trilith.base.clock import SystemClock
-from trilith.cli.run_setup import planned
+from trilith.cli.run_setup import build_plan
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job.warmup import warm_up
 
@@ -30,7 +30,7 @@ def spent_s(threads: set[int]) -> tuple[float, float]:
     return sum(found.get(thread_id, 0.0) for thread_id in threads), whole.user + whole.system
 
 
-def share(seconds: float) -> tuple[float, float]:
+def measure_cpu_share(seconds: float) -> tuple[float, float]:
     """Of a processor, and of what the process takes."""
     clock = SystemClock()
     threads = {
@@ -48,14 +48,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=20.0)
     seconds = parser.parse_args().seconds
-    plan = planned(JOB, max_examples=None)
+    plan = build_plan(JOB, max_examples=None)
     stop = threading.Event()
     with LocalRun(plan, clock=SystemClock(), serve=True, prepare=lambda: warm_up(plan)) as run:
         run.start_servers()
         thread = threading.Thread(target=run.run, args=(stop,))
         thread.start()
         threading.Event().wait(3.0)
-        of_a_core, of_the_job = share(seconds)
+        of_a_core, of_the_job = measure_cpu_share(seconds)
         print(json.dumps({"of_a_core": of_a_core, "of_the_job": of_the_job}))
         stop.set()
         thread.join()

@@ -30,7 +30,7 @@ import pyarrow as pa
 import pyarrow.ipc
 
 from benchmarks.harness import finish, median, notify, parse_options, seconds
-from benchmarks.joiner import joining
+from benchmarks.joiner import measure_joiner
 from benchmarks.sources import SCHEMA, clicks, plain_csv, plain_json, write
 from tests.ingest.kafka.broker import broker, make_topic, produce
 from trilith.base.clock import SystemClock
@@ -39,7 +39,7 @@ from trilith.ingest import events_pb2_grpc as pb_grpc
 from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.events_service.server import EventsServer
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 from trilith.ingest.log.writer import LogWriter
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.files import find_files
@@ -73,7 +73,7 @@ def log_reader(folder: Path, columns: list[str]) -> int:
     return sum(len(chunk.offsets) for chunk in source.read(partition, 0))
 
 
-def reading(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
+def measure_log_reads(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
     """A log against an Arrow file with the same records."""
     table = clicks(records)
     file, log = folder / "clicks.arrow", folder / "clicks"
@@ -94,7 +94,7 @@ def reading(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
     metrics["log_records_per_s"] = records / log_s
 
 
-def following(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
+def measure_followed_files(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
     """Followed text files against pyarrow's readers."""
     write(clicks(records), folder)
     kinds: tuple[tuple[str, str, Reader, Callable[[Path], int]], ...] = (
@@ -110,7 +110,7 @@ def following(folder: Path, records: int, rounds: int, metrics: Figures) -> None
         metrics[name] = compare(name, partial(plain, path), followed, rounds)
 
 
-def consuming(records: int, rounds: int, metrics: Figures) -> None:
+def measure_kafka_reads(records: int, rounds: int, metrics: Figures) -> None:
     """A Kafka topic against the plain consumer."""
     from confluent_kafka import Consumer, TopicPartition
 
@@ -133,7 +133,7 @@ def consuming(records: int, rounds: int, metrics: Figures) -> None:
             return found
 
         def source() -> int:
-            view = KafkaView(columns=tuple(SCHEMA.names), follow=False)
+            view = KafkaSettings(columns=tuple(SCHEMA.names), follow=False)
             return live_reader(KafkaTopicSource(topic, view))
 
         metrics["kafka_vs_consumer"] = compare(
@@ -149,7 +149,7 @@ def live_reader(source: Source) -> int:
     [partition] = source.partitions()
     found = 0
     for chunk in source.read(partition, 0):
-        if chunk.is_quiet:
+        if chunk.is_idle_marker:
             break
         found += len(chunk.offsets)
     return found
@@ -165,7 +165,7 @@ def compare(name: str, plain: Callable[[], int], ours: Callable[[], int], rounds
     return plain_s / ours_s
 
 
-def per_s(append: Callable[[int], object], producers: int, duration_s: float) -> float:
+def calls_per_s(append: Callable[[int], object], producers: int, duration_s: float) -> float:
     """Calls a second of so many threads, each of which waits for one before the next."""
     end_s = time.perf_counter() + duration_s
     done = [0] * producers
@@ -184,7 +184,7 @@ def per_s(append: Callable[[int], object], producers: int, duration_s: float) ->
     return sum(done) / (time.perf_counter() - begin_s)
 
 
-def appending(folder: Path, duration_s: float, rounds: int, metrics: Figures) -> None:
+def measure_appends(folder: Path, duration_s: float, rounds: int, metrics: Figures) -> None:
     """Durable appends against the disk's own sync."""
     record = pa.RecordBatch.from_pylist([_RECORD])
     request = pb.AppendRequest(stream="served", msgpack=msgpack.packb([_RECORD]))
@@ -213,7 +213,7 @@ def appending(folder: Path, duration_s: float, rounds: int, metrics: Figures) ->
         found: dict[str, list[float]] = {name: [] for name in kinds}
         for _ in range(rounds):
             for name, (append, producers) in kinds.items():
-                found[name].append(per_s(append, producers, duration_s))
+                found[name].append(calls_per_s(append, producers, duration_s))
         metrics |= {name: median(rates) for name, rates in found.items()}
         for name in kinds:
             if name != "fsync_per_s":
@@ -241,11 +241,11 @@ def main() -> None:
     # Not in /tmp, which may be memory.
     with tempfile.TemporaryDirectory(dir=Path.cwd()) as folder:
         path = Path(folder)
-        reading(path, 100_000 if quick else 4_000_000, 3 if quick else 11, metrics)
-        following(path, 50_000 if quick else 500_000, 3 if quick else 7, metrics)
-        consuming(50_000 if quick else 300_000, 3 if quick else 7, metrics)
-        appending(path, 0.3 if quick else 2.0, 1 if quick else 5, metrics)
-    joining(quick=quick, metrics=metrics)
+        measure_log_reads(path, 100_000 if quick else 4_000_000, 3 if quick else 11, metrics)
+        measure_followed_files(path, 50_000 if quick else 500_000, 3 if quick else 7, metrics)
+        measure_kafka_reads(50_000 if quick else 300_000, 3 if quick else 7, metrics)
+        measure_appends(path, 0.3 if quick else 2.0, 1 if quick else 5, metrics)
+    measure_joiner(quick=quick, metrics=metrics)
     finish(options, metrics)
 
 

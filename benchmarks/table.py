@@ -98,7 +98,7 @@ def costs(table: Table, plain: F32, rng: np.random.Generator, calls: int) -> tup
     return tuple(median(values) / CALL_KEYS for values in times)
 
 
-def curve(options_quick: bool, metrics: Figures) -> None:
+def measure_growth_curve(options_quick: bool, metrics: Figures) -> None:
     """Grow to the largest size; at each size on the way, time all three."""
     sizes = [100_000, 300_000, 1_000_000] if options_quick else []
     if not options_quick:
@@ -161,7 +161,7 @@ def main() -> None:
     metrics: Figures = {}
     notify("compiling kernels")
     warm_up()
-    curve(options.quick, metrics)
+    measure_growth_curve(options.quick, metrics)
     churn(100_000 if options.quick else 1_000_000, metrics)
     finish(options, metrics)
 

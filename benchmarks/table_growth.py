@@ -42,13 +42,13 @@ def grow(table: Table, rows: int) -> list[float]:
     return calls_s
 
 
-def huge_bytes() -> int:
+def huge_page_bytes() -> int:
     """Of this process, in transparent huge pages."""
     found = re.search(r"AnonHugePages:\s*(\d+)", Path("/proc/self/smaps_rollup").read_text())
     return 0 if found is None else int(found[1]) << 10
 
 
-def draw(path: Path, millions: list[int], metrics: Figures) -> None:
+def plot_costs(path: Path, millions: list[int], metrics: Figures) -> None:
     """Costs by size, reads and updates beside inserts."""
     from matplotlib.figure import Figure
 
@@ -97,11 +97,11 @@ def main() -> None:
         metrics[f"{kind}_growth"] = metrics[f"{kind}_ns_at_150m"] / metrics[f"{kind}_ns_at_10m"]
     metrics["rows"] = len(table)
     metrics["memory_gb"] = rss_bytes() / 1e9
-    metrics["huge_page_share"] = huge_bytes() / (rss_bytes() - before)
+    metrics["huge_page_share"] = huge_page_bytes() / (rss_bytes() - before)
     metrics["longest_call_ms"] = max(calls_s) * 1e3
     finish(options, metrics)
     if options.json is not None:
-        draw(options.json.with_suffix(".png"), millions, metrics)
+        plot_costs(options.json.with_suffix(".png"), millions, metrics)
 
 
 if __name__ == "__main__":

@@ -52,9 +52,9 @@ from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.quarantine import Quarantine
-from trilith.worker.stages import Stages
+from trilith.worker.stages import StageTimer
 from trilith.worker.stream.batching import batches_at_once
-from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
@@ -77,13 +77,13 @@ def write_log(path: Path, records: int) -> pa.Table:
     """So many records, which are also in an Arrow file."""
     source = WideSyntheticClicks(WideStreamSpec(records=records))
     chunks = source.read(source.partitions()[0], 0)
-    log = pa.Table.from_batches([whole_numbers(chunk.columns) for chunk in chunks])
+    log = pa.Table.from_batches([with_integer_columns(chunk.columns) for chunk in chunks])
     with pa.ipc.new_file(str(path), log.schema) as writer:
         writer.write_table(log)
     return log
 
 
-def whole_numbers(columns: pa.RecordBatch) -> pa.RecordBatch:
+def with_integer_columns(columns: pa.RecordBatch) -> pa.RecordBatch:
     """The I columns as the integers they are, so that their values can be ids."""
     for name in NUMBERS:
         at = columns.schema.get_field_index(name)
@@ -104,7 +104,7 @@ def logistic_learner() -> tuple[ExampleSpec, Learner]:
     dense = (DenseSpec("linear", (1,), optimizer),)
     shard = Shard(ShardSpec("bench", (table,), dense))
     return _examples(spec), ExampleLearner(
-        spec.layout, RoutingClient([shard]), 0, Stages(SystemClock())
+        spec.layout, RoutingClient([shard]), 0, StageTimer(SystemClock())
     )
 
 
@@ -121,12 +121,12 @@ def factorisation_learner() -> tuple[ExampleSpec, Learner]:
         DenseSpec("linear", (1,), AdaGrad(initial_accumulator=1.0)),
         DenseSpec(GAINS, (1 + len(names), 2), Sgd()),
     ]
-    rate = LOGISTIC.known_shape()
+    rate = LOGISTIC.label_stats_shape()
     if rate.optimizer is not None:
         dense.append(DenseSpec(BASE_RATE, rate.shape, rate.optimizer))
     shard = Shard(ShardSpec("bench", (table,), tuple(dense)))
     return _examples(spec), ExampleLearner(
-        spec.layout, RoutingClient([shard]), 0, Stages(SystemClock())
+        spec.layout, RoutingClient([shard]), 0, StageTimer(SystemClock())
     )
 
 
@@ -142,7 +142,7 @@ def compare_logistic(folder: Path, arrow: Path, log: pa.Table, rounds: int) -> F
     by_default = Train(folder / "default.yaml", arrow, names, **job, train={"grain": "example"})
     found = []
     for number in range(rounds):
-        alone_s = run_ours(arrow, logistic_learner(), records)[0]
+        alone_s = run_trilith(arrow, logistic_learner(), records)[0]
         default, ours = by_default.run(), command.run()
         theirs = {bits: other.run() for bits, other in others.items()}
         fastest, loss = min(theirs.values()), min(result.log_loss for result in theirs.values())
@@ -175,7 +175,7 @@ def compare_factorisation(folder: Path, records: int, rounds: int) -> Figures:
     command = Train(folder / "fm.yaml", arrow, names, model=model, train=_IN_BATCHES)
     found = []
     for number in range(rounds):
-        alone_s = run_ours(arrow, factorisation_learner(), records)[0]
+        alone_s = run_trilith(arrow, factorisation_learner(), records)[0]
         ours, theirs = command.run(), other.run()
         found.append(
             {
@@ -205,14 +205,16 @@ def deepfm_learner() -> tuple[ExampleSpec, Learner]:
         for name, shape in model.dense_shapes().items()
     )
     shard = Shard(ShardSpec("bench", (table,), dense))
-    return _examples(spec), BatchLearner(model, RoutingClient([shard]), 0, Stages(SystemClock()))
+    return _examples(spec), BatchLearner(
+        model, RoutingClient([shard]), 0, StageTimer(SystemClock())
+    )
 
 
 def _examples(spec: FeatureSpec) -> ExampleSpec:
     return ExampleSpec(spec, LabelSpec("click"), EventTimeSpec("event_ts_us", "us"))
 
 
-def run_ours(
+def run_trilith(
     arrow: Path, made: tuple[ExampleSpec, Learner], records: int, batch_size: int = BATCH
 ) -> tuple[float, ProgressiveMetrics]:
     """(seconds, metrics) of one pass in this thread: read, extract, predict, validate, learn."""
@@ -228,14 +230,14 @@ def run_ours(
     )
     begin = time.perf_counter()
     stream = reader.read(source.partitions(), (), stop=records)
-    prepared = prepare(stream, examples, SystemClock(), lambda _: batch_size)
+    prepared = prepare_batches(stream, examples, SystemClock(), lambda _: batch_size)
     by_example = isinstance(learner, ExampleLearner)
     layout = examples.features.layout
     for ready in ready_batches(prepared, layout, lookups=not by_example):
-        learner.offer(ready)
-        learner.advance()
+        learner.enqueue(ready)
+        learner.train_next()
         for outcome in learner.collect():
-            ledger.account(*outcome)
+            ledger.record_outcome(*outcome)
     metrics = ledger.metrics
     return time.perf_counter() - begin, metrics
 
@@ -247,7 +249,7 @@ def compare_deepfm(arrow: Path, records: int, rounds: int) -> Figures:
         figures: Figures = {}
         rates = {}
         for size, examples in ((4_096, records), (64, records // 4)):
-            elapsed_s, metrics = run_ours(arrow, deepfm_learner(), examples, size)
+            elapsed_s, metrics = run_trilith(arrow, deepfm_learner(), examples, size)
             rates[size], totals = examples / elapsed_s, metrics.totals()
             figures[f"deepfm_auc_batch{size}"] = totals.auc or float("nan")
             figures[f"deepfm_log_loss_batch{size}"] = totals.log_loss or float("nan")

@@ -38,7 +38,7 @@ from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.opening import open_location
-from trilith.serving.replica.served_blocks import replica_of, served_selection
+from trilith.serving.replica.served_blocks import build_replica, served_selection
 from trilith.worker.heartbeat import Assignment, DesiredWorkerState
 
 if TYPE_CHECKING:
@@ -96,7 +96,10 @@ class _Shards:
         self.addresses = []
         for spec in plan.shards:
             server = ShardServer(
-                "bench", open_store=lambda: self._location, connect=_nowhere, clock=SystemClock()
+                "bench",
+                open_store=lambda: self._location,
+                connect=_unsupported,
+                clock=SystemClock(),
             )
             server.restore(1, spec, len(plan.shards), None)
             server.lead(1, 1, epoch=0)
@@ -121,7 +124,7 @@ class _Shards:
         self._stack.close()
 
 
-def _nowhere(*_: object) -> NoReturn:
+def _unsupported(*_: object) -> NoReturn:
     raise NotImplementedError("these shards have no standbys")
 
 
@@ -227,7 +230,7 @@ def _block_costs(
     plan: Plan, leader: Leader, child: ProcessPoolExecutor, train: Callable[[], object]
 ) -> dict[str, float]:
     """Seal, save, send and apply the blocks of one shard. The first block warms up, and the second is measured."""
-    replica, cursor, stored_bytes = replica_of(plan.shards, SystemClock()), Cursor(0, 0), 0
+    replica, cursor, stored_bytes = build_replica(plan.shards, SystemClock()), Cursor(0, 0), 0
     with closing(_connect(leader, 1)) as handle:
         for turn in range(2):
             if turn:
@@ -297,9 +300,9 @@ def measure(*, quick: bool) -> UnitCosts:
     # A float32 travels each way for each parameter.
     parameters = metrics["shard_mb_4"] * 1e6 / 8
     notify("the joiner")
-    joiner.spilled(2)
+    joiner.spilled_events_per_s(2)
     return UnitCosts(
         **costs,
         shard_parameter_s=metrics["shard_cpu_ms_4"] / 1e3 / parameters,
-        joiner_event_s=1 / joiner.spilled(10 if quick else 100, time.process_time),
+        joiner_event_s=1 / joiner.spilled_events_per_s(10 if quick else 100, time.process_time),
     )

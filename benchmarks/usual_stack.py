@@ -35,7 +35,7 @@ _START_S = 10.0
 _ZEROS = bytes(4 * (1 + _DIM))
 
 
-def missing() -> list[str]:
+def missing_dependencies() -> list[str]:
     """What it needs, and this machine lacks."""
     packages = [name for name in _PACKAGES if importlib.util.find_spec(name) is None]
     return packages if shutil.which("redis-server") else [*packages, "redis-server"]

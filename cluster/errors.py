@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith._moved import forward
+from trilith._moved import make_forwarding_getattr
 from trilith.base.errors import OperationalError, TemporaryError
 from trilith.job.errors import ClusterError
 
@@ -137,4 +137,4 @@ class JobNotRunningError(ClusterError, OperationalError):
 
 
 if not TYPE_CHECKING:
-    __getattr__ = forward(__name__, "trilith.job.errors")
+    __getattr__ = make_forwarding_getattr(__name__, "trilith.job.errors")

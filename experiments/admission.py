@@ -9,8 +9,8 @@ from typing import Any
 
 from experiments.finding import Effort, Finding, Table, change, each
 from experiments.online_model import OnlineModel
-from experiments.plots import dots, panels
-from experiments.streams import auc, crossed_news, job_of, loaded
+from experiments.plots import panels, plot_dots
+from experiments.streams import auc, crossed_news, job_of, load_streams
 
 # Admission of plain ids and of crosses, and the ids that the filter holds (None: as by default), for an eighth of the stream.
 RULES: dict[str, tuple[Any, Any, int | None]] = {
@@ -40,14 +40,14 @@ def run(rule: str, seed: int, part: int) -> tuple[int, int, float]:
         feature["admission"] = crosses if feature["name"].startswith("article_") else plain
     table = {"remembered_fids": remembered and remembered * 8 // part}
     model = OnlineModel(**job, tables={"default": table}, train={"seed": seed})
-    loss = 1 - auc(model.follow_pages(records), records)
+    loss = 1 - auc(model.predict_and_train_slates(records), records)
     return len(model.table), model.table.allocated_bytes, loss
 
 
 def find(effort: Effort) -> Finding:
-    every, *others = each(run, list(RULES), effort.seeds, [loaded(["Globo, crossed"], effort)])[
-        :, :, 0
-    ]
+    every, *others = each(
+        run, list(RULES), effort.seeds, [load_streams(["Globo, crossed"], effort)]
+    )[:, :, 0]
     names = list(RULES)[1:]
     changes = [
         [change(result[:, at], every[:, at], digits) for result in others]
@@ -60,7 +60,7 @@ def find(effort: Effort) -> Finding:
     count, size, loss = every.mean(axis=0)
     first = "all", "", f"{count:,.0f}", f"{size / 1e6:.1f} MB", f"{loss:.4f}"
     figure, (left, right) = panels(["rows", "AucLoss"], "% against admitting all", height=2.8)
-    dots(left, names, changes[0])
-    dots(right, names, changes[2], named=False)
+    plot_dots(left, names, changes[0])
+    plot_dots(right, names, changes[2], named=False)
     headings = "admission", "published: memory, AucLoss", "rows", "bytes", "AucLoss"
     return Finding([Table(headings, [first, *rows])], figure)

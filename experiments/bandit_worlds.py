@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow.parquet as pq
 
-from experiments.streams import LABEL, data_file, stars
+from experiments.streams import LABEL, data_file, movielens_100k_ratings
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I64, Bool
@@ -67,7 +67,9 @@ def _synthetic() -> World:
 
 def _movie_catalog() -> World:
     """Return the 300 most active users and the 1,000 most rated movies of MovieLens 100K (GroupLens)."""
-    users, movies, ratings = (stars()[name].to_numpy() for name in ("user", "movie", LABEL))
+    users, movies, ratings = (
+        movielens_100k_ratings()[name].to_numpy() for name in ("user", "movie", LABEL)
+    )
     likes = np.zeros((users.max() + 1, movies.max() + 1), np.bool_)
     likes[users, movies] = ratings >= 4
     users, movies = _most_frequent(users, 300), _most_frequent(movies, 1_000)

@@ -26,7 +26,7 @@ from experiments.report import parse_options, report_gains
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 # Ratings, films, and what separates their fields.
 SETS = {
@@ -60,7 +60,7 @@ def ratings_of(ratings: str, films: str, separator: str) -> dict[str, Any]:
     return columns | {"title": [titles[film_id] for film_id in film.tolist()]}
 
 
-def predicted(file: Path, seed: int, *, titles: bool) -> Any:
+def train_and_predict(file: Path, seed: int, *, titles: bool) -> Any:
     features = [{"name": "user", "kind": "categorical"}, {"name": "film", "kind": "categorical"}]
     job = {
         "job": "cold",
@@ -73,7 +73,7 @@ def predicted(file: Path, seed: int, *, titles: bool) -> Any:
         "admin": None,
     }
     found: list[Any] = []
-    plan = resolve(parse_job(json.dumps(job)))
+    plan = resolve_plan(parse_job(json.dumps(job)))
     with LocalRun(
         plan, clock=SystemClock(), serve=False, on_batch=lambda *of: found.append(of[2])
     ) as run:
@@ -103,7 +103,8 @@ def main() -> None:
             pq.write_table(pa.table(columns), file)
             for how in ("without", "titles"):
                 runs = [
-                    predicted(file, seed, titles=how == "titles") for seed in range(options.seeds)
+                    train_and_predict(file, seed, titles=how == "titles")
+                    for seed in range(options.seeds)
                 ]
                 for which, own in (("new", columns["cold"]), ("others", ~columns["cold"])):
                     aucs = [

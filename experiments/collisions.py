@@ -14,8 +14,8 @@ import pyarrow as pa
 
 from experiments.finding import Effort, Finding, Table, each, gain, mean
 from experiments.online_model import OnlineModel
-from experiments.plots import curve, panels
-from experiments.streams import auc, job_of, loaded, movielens, shuffled
+from experiments.plots import panels, plot_curve
+from experiments.streams import auc, job_of, load_streams, movielens, shuffled
 
 # At 20,000 as many of these 3,000 users collide as of the paper's 162,541 at a million.
 SPACES = (None, 10**6, 10**5, 20_000, 5_000, 1_000)
@@ -51,7 +51,7 @@ def run(space: int | None, seed: int, part: int, passes: int) -> list[float]:
 
 
 def find(effort: Effort) -> Finding:
-    part, passes = loaded(["MovieLens"], effort), effort.of(2, 3, 10)
+    part, passes = load_streams(["MovieLens"], effort), effort.of(2, 3, 10)
     found = each(run, SPACES, effort.seeds, [part], [passes])[:, :, 0, 0]
     figure, [axes] = panels([""], "passes", "AUC")
     rows = []
@@ -61,7 +61,7 @@ def find(effort: Effort) -> Finding:
         memory = f"{row_bytes * (used if space is None else len(IDS) * space) / 1e6:.1f} MB"
         areas = mean(result[:, 4]), mean(result[:, -1]), gain(result[:, -1], found[0, :, -1])
         rows.append((name, f"{100 * users:.1f} %, {100 * films:.1f} %", memory, *areas))
-        curve(axes, range(1, passes + 1), [mean(of_pass) for of_pass in result[:, 4:].T], name)
+        plot_curve(axes, range(1, passes + 1), [mean(of_pass) for of_pass in result[:, 4:].T], name)
     axes.locator_params(axis="x", integer=True)
     axes.legend(
         title="hash space", frameon=False, fontsize=8, loc="center left", bbox_to_anchor=(1, 0.5)

@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from experiments.finding import Effort, Finding, Table, each, mean
 from experiments.online_model import OnlineModel
-from experiments.plots import curve, panels
+from experiments.plots import panels, plot_curve
 from experiments.streams import synthetic
 from trilith.ingest.sources.synthetic import ClickStreamSpec
 from trilith.model.stages.platt import log_odds
@@ -25,7 +25,7 @@ ASKED, MODELS = 10_000, 32
 FIFTHS = ("most confident", "second", "third", "fourth", "least confident")
 
 
-def _learned(records: pa.RecordBatch) -> OnlineModel:
+def _train_model(records: pa.RecordBatch) -> OnlineModel:
     features: list[Any] = [{"name": name, "kind": "categorical"} for name in IDS]
     model = OnlineModel(
         features=[*features, {"name": "item_tags", "kind": "multi_valued", "pooling": "mean"}],
@@ -42,14 +42,14 @@ def run(seed: int, size: int) -> Any:
     """For each fifth by deviation: that, the error, the share in the 80 % interval; the error of each fifth by the models' spread."""
     stream = synthetic(ClickStreamSpec(size + ASKED, seed))
     past, requested, rng = stream[:size], stream[size:], np.random.default_rng(seed)
-    model = _learned(past)
+    model = _train_model(past)
     model.publish()
     query = Query(requested.select([*IDS, "item_tags"]), pa.record_batch([pa.nulls(1)], ["\0"]), 0)
     response: Any = model.predictor.explore(query, Explore(Ucb()), "")
     truth = requested["true_probability"].to_numpy().astype(np.float32)
     squares = (log_odds(response.probabilities) - log_odds(truth)) ** 2
     low, high = response.interval(0.8)
-    halves = (_learned(past.filter(rng.random(size) < 0.5)) for _ in range(MODELS))
+    halves = (_train_model(past.filter(rng.random(size) < 0.5)) for _ in range(MODELS))
     spread = np.std([log_odds(model.predict(requested)) for model in halves], axis=0)
 
     def by_fifth(values: Any, by: Any) -> Any:
@@ -80,7 +80,7 @@ def find(effort: Effort) -> Finding:
         f"true error, by the quintiles of a {MODELS}-model ensemble",
     )
     for column, heading in zip(columns, headings, strict=True):
-        curve(axes, FIFTHS, column, heading)
+        plot_curve(axes, FIFTHS, column, heading)
     axes.set_ylim(bottom=0)
     rows = list(zip(FIFTHS, *columns, [mean(values, 0, "%") for values in inside], strict=True))
     return Finding([Table(("quintile", *headings, "coverage of the 80% interval"), rows)], figure)

@@ -17,7 +17,7 @@ import numpy as np
 import pyarrow.parquet as pq
 
 from experiments.finding import Effort, Estimate, Finding, Table, each
-from experiments.plots import dots, panels
+from experiments.plots import panels, plot_dots
 from experiments.served_log import served_predictions
 from experiments.streams import data_file
 from trilith.base.units import parse_duration
@@ -130,6 +130,6 @@ def find(effort: Effort) -> Finding:
         rows.append((log.title, log.delay, log.period, f"{online:.4f}", trees, served))
         changes.append(Estimate(100 * excess / online, 100 * margin / online, signed=True))
     figure, [axes] = panels(["LightGBM against online training"], "log loss, % higher", height=2.6)
-    dots(axes, names, changes)
+    plot_dots(axes, names, changes)
     headings = ("Log", "Label delay", "Period", "Online", "LightGBM minus online", "Closed loop")
     return Finding([Table(headings, rows)], figure, "blocks of the log, with one seed")

@@ -10,8 +10,8 @@ from typing import Any, get_args
 
 from experiments.finding import Effort, Finding, Table, change, each
 from experiments.online_model import OnlineModel
-from experiments.plots import dots, panels
-from experiments.streams import auc, job_of, loaded, movielens
+from experiments.plots import panels, plot_dots
+from experiments.streams import auc, job_of, load_streams, movielens
 from trilith.ps.table.spec import ServedAs
 from trilith.serving.replica.row_store import TableStore
 
@@ -30,13 +30,13 @@ def run(kind: str, seed: int, part: int) -> list[tuple[int, float]]:
         replica = TableStore(replace(model.table.spec, served_as=encoding), seed=seed)
         replica.upsert(rows.fids, rows.weights, rows.last_seen_s)
         model.table.upsert(rows.fids, replica.read(rows.fids)[0], rows.state, rows.last_seen_s)
-        size = 4 * replica.table.encoding.words(replica.width)
+        size = 4 * replica.table.encoding.word_count(replica.width)
         found.append((size, 1 - auc(model.predict(later), later)))
     return found
 
 
 def find(effort: Effort) -> Finding:
-    found = each(run, KINDS, effort.seeds, [loaded(["MovieLens"], effort)])[:, :, 0]
+    found = each(run, KINDS, effort.seeds, [load_streams(["MovieLens"], effort)])[:, :, 0]
     rows: list[Any] = [
         (
             f"{kind}, {encoding}",
@@ -48,7 +48,7 @@ def find(effort: Effort) -> Finding:
         if at
     ]
     figure, [axes] = panels([""], "AucLoss against float32, %", height=2.8)
-    dots(axes, [row[0] for row in rows], [row[2] for row in rows])
+    plot_dots(axes, [row[0] for row in rows], [row[2] for row in rows])
     return Finding(
         [Table(("served as", "weight bytes per row", "AucLoss vs. float32"), rows)], figure
     )

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from experiments.finding import Effort, Finding, Table, each, mean
-from experiments.plots import curve, panels
-from experiments.river import rater
-from experiments.streams import LABEL, rmse, shuffled, stars
+from experiments.plots import panels, plot_curve
+from experiments.river import make_rating_model
+from experiments.streams import LABEL, movielens_100k_ratings, rmse, shuffled
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -27,22 +27,26 @@ KINDS = ("fm", "deepfm")
 
 def split(fold: int, most: int) -> tuple[pa.RecordBatch, pa.RecordBatch]:
     """What is learned from, and what is predicted."""
-    records = shuffled(stars(), np.random.default_rng(0)).slice(0, most)
+    records = shuffled(movielens_100k_ratings(), np.random.default_rng(0)).slice(0, most)
     is_held = np.arange(len(records)) % FOLDS == fold
     return records.filter(~is_held), records.filter(is_held)
 
 
-def ours(kind: str, fold: int, most: int, passes: int) -> list[float]:
+def trilith_rmse(kind: str, fold: int, most: int, passes: int) -> list[float]:
     """RMSE after each pass."""
     learned, held = split(fold, most)
-    model, rng, found = rater(kind, learned, fold + 1), np.random.default_rng(fold + 1), []
+    model, rng, found = (
+        make_rating_model(kind, learned, fold + 1),
+        np.random.default_rng(fold + 1),
+        [],
+    )
     for _ in range(passes):
         model.follow(shuffled(learned, rng))
         found.append(rmse(model.predict(held), held))
     return found
 
 
-def of_surprise(name: str, fold: int, most: int) -> float:
+def surprise_rmse(name: str, fold: int, most: int) -> float:
     """RMSE at its defaults."""
     surprise: Any = import_module("surprise")
     learned, held = split(fold, most)
@@ -55,11 +59,14 @@ def of_surprise(name: str, fold: int, most: int) -> float:
 
 
 def find(effort: Effort) -> Finding:
-    most, passes = effort.of(3_000, len(stars()), len(stars())), effort.of(2, 5, 20)
-    found = each(ours, KINDS, range(FOLDS), [most], [passes])[:, :, 0, 0]
+    most, passes = (
+        effort.of(3_000, len(movielens_100k_ratings()), len(movielens_100k_ratings())),
+        effort.of(2, 5, 20),
+    )
+    found = each(trilith_rmse, KINDS, range(FOLDS), [most], [passes])[:, :, 0, 0]
     here: dict[str, Any] = {}
     if find_spec("surprise") is not None:
-        theirs = each(of_surprise, RUN_HERE, range(FOLDS), [most])[..., 0]
+        theirs = each(surprise_rmse, RUN_HERE, range(FOLDS), [most])[..., 0]
         here = dict(zip(RUN_HERE, map(mean, theirs), strict=True))
     rows: list[Any] = [
         (f"Surprise, {n}", f"{value:.3f}", here.get(n, "")) for n, value in PUBLISHED.items()
@@ -67,7 +74,7 @@ def find(effort: Effort) -> Finding:
     figure, [axes] = panels([""], "passes", "RMSE; lower is better")
     for kind, by_fold in zip(KINDS, found, strict=True):
         by_pass = [mean(values) for values in by_fold.T]
-        curve(axes, range(1, passes + 1), by_pass, f"Trilith, {kind}")
+        plot_curve(axes, range(1, passes + 1), by_pass, f"Trilith, {kind}")
         rows += [(f"Trilith, {kind}, pass {n}", "", by_pass[n - 1]) for n in sorted({1, 2, passes})]
     for name, published in PUBLISHED.items():
         axes.axhline(published, color="gray", linestyle=":")

@@ -15,7 +15,7 @@ import pyarrow as pa
 from experiments.command import main
 from experiments.finding import Effort, Finding, Table, each, mean
 from experiments.online_model import OnlineModel
-from experiments.plots import curve, panels
+from experiments.plots import panels, plot_curve
 from experiments.streams import synthetic
 from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec
 
@@ -49,12 +49,12 @@ def run(share: float, seed: int, size: int) -> tuple[float, float]:
     for begin in range(0, stream.num_rows, STEP):
         records = stream.slice(begin, STEP)
         if begin >= size // PRESENT:
-            present.append(excess(model, records))
+            present.append(excess_loss(model, records))
         model.learn(records)
-    return float(excess(model, history).mean()), float(np.concatenate(present).mean())
+    return float(excess_loss(model, history).mean()), float(np.concatenate(present).mean())
 
 
-def excess(model: OnlineModel, records: pa.RecordBatch) -> F64:
+def excess_loss(model: OnlineModel, records: pa.RecordBatch) -> F64:
     """How much worse than the truth each prediction is, in expected log loss: float64[n]."""
     found = np.clip(model.predict(records).astype(np.float64), 1e-7, 1 - 1e-7)
     truth = records["true_probability"].to_numpy()
@@ -70,7 +70,7 @@ def find(effort: Effort) -> Finding:
     names = "old data", "current data"
     columns = [[mean(result[:, at], 3) for result in found] for at in range(len(names))]
     for name, column in zip(names, columns, strict=True):
-        curve(axes, SHARES, column, name)
+        plot_curve(axes, SHARES, column, name)
     axes.set_ylim(bottom=0)
     rows = list(zip((f"{share:g}" if share else "off" for share in SHARES), *columns, strict=True))
     return Finding(

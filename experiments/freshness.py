@@ -10,8 +10,8 @@ import numpy as np
 
 from experiments.finding import Effort, Finding, Table, change, each
 from experiments.online_model import OnlineModel
-from experiments.plots import curve, panels
-from experiments.streams import DAY_S, STREAMS, job_of, loaded, log_loss, times_s
+from experiments.plots import panels, plot_curve
+from experiments.streams import DAY_S, STREAMS, job_of, load_streams, log_loss, times_s
 
 NAMES = ("MovieTweetings", "synthetic", "Globo")
 AGES = 7
@@ -35,12 +35,12 @@ def run(stream: str, seed: int, part: int) -> list[float]:
 
 
 def find(effort: Effort) -> Finding:
-    found = each(run, NAMES, effort.seeds, [loaded(NAMES, effort)])[:, :, 0]
+    found = each(run, NAMES, effort.seeds, [load_streams(NAMES, effort)])[:, :, 0]
     figure, [axes] = panels([""], "day after training", "log loss against the first day, %")
     rows = []
     for name, result in zip(NAMES, found, strict=True):
         by_age = [change(losses, result[:, 0], 2) for losses in result.T]
-        curve(axes, range(1, AGES + 1), by_age, name)
+        plot_curve(axes, range(1, AGES + 1), by_age, name)
         rows.append(
             (name, by_age[1], by_age[3], by_age[-1], change(result[:, 0], result.mean(axis=1), 2))
         )

@@ -67,16 +67,16 @@ def clean_month(seed: int, season: Season | None = None, days: float = DAYS) -> 
             seen = stream.observe(moment, WINDOW_S)
         else:
             seen = stream.observe(moment, WINDOW_S / 4)
-            alarms = guard.look(first + window, seen, 0.25)
-            seen = seen.plus(stream.observe(moment, WINDOW_S * 3 / 4))
-        alarms = alarms or guard.close(first + window, seen)
+            alarms = guard.check_window(first + window, seen, 0.25)
+            seen = seen.merged_with(stream.observe(moment, WINDOW_S * 3 / 4))
+        alarms = alarms or guard.close_window(first + window, seen)
         if alarms:
             outcome.alarms += [(round(day, 3), alarm.figure) for alarm in alarms]
-            guard.accept()
+            guard.accept_as_normal()
     return outcome
 
 
-def poisoned(
+def run_poisoned(
     task: tuple[int, str],
     season: Season | None = None,
     days: tuple[float, float] = (2, 5),
@@ -104,15 +104,15 @@ def poisoned(
             moment = stream.at(at_s / DAY_S)
             if begin_s <= at_s < end_s:
                 moment = POISONS[name](moment)
-            seen = seen.plus(stream.observe(moment, WINDOW_S / looks))
+            seen = seen.merged_with(stream.observe(moment, WINDOW_S / looks))
             if look == looks - 1:
-                alarms = guard.close(first + window, seen)
+                alarms = guard.close_window(first + window, seen)
             else:
-                alarms = guard.look(first + window, seen, (look + 1) / looks)
+                alarms = guard.check_window(first + window, seen, (look + 1) / looks)
             now_s = at_s + WINDOW_S / looks
             if alarms and now_s <= begin_s:
                 outcome.alarms += [(round(now_s / DAY_S, 3), alarm.figure) for alarm in alarms]
-                guard.accept()
+                guard.accept_as_normal()
             elif alarms and outcome.held_s is None:
                 outcome.held_s, outcome.metrics = (
                     now_s - begin_s,
@@ -126,7 +126,7 @@ def poisoned(
     return outcome
 
 
-def seeds_in(text: str) -> range:
+def parse_seed_range(text: str) -> range:
     """Of "begin:end"."""
     begin, end = text.split(":")
     return range(int(begin), int(end))
@@ -146,9 +146,9 @@ def main() -> None:
     )
     options = parser.parse_args()
     with ProcessPoolExecutor(min(2, available_cpus())) as pool:
-        months = list(pool.map(clean_month, seeds_in(options.months)))
-        tasks = [(seed, name) for name in POISONS for seed in seeds_in(options.poisoned)]
-        bad = list(pool.map(poisoned, tasks, chunksize=4))
+        months = list(pool.map(clean_month, parse_seed_range(options.months)))
+        tasks = [(seed, name) for name in POISONS for seed in parse_seed_range(options.poisoned)]
+        bad = list(pool.map(run_poisoned, tasks, chunksize=4))
     tripped = [month for month in months if month.alarms]
     print(f"clean months: {len(months)}, with a false alarm: {len(tripped)}")
     for month in tripped:

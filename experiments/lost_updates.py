@@ -12,9 +12,9 @@ import numpy as np
 
 from experiments.finding import Effort, Finding, Table, each, gain, mean
 from experiments.online_model import OnlineModel
-from experiments.plots import dots, panels
-from experiments.streams import DAY_S, STREAMS, auc, job_of, loaded, times_s
-from trilith.ps.store.rows import BUCKETS, in_buckets
+from experiments.plots import panels, plot_dots
+from experiments.streams import DAY_S, STREAMS, auc, job_of, load_streams, times_s
+from trilith.ps.store.rows import BUCKETS, rows_in_buckets
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import TableDelta
@@ -48,27 +48,29 @@ def run(stream: str, failure: Failure, seed: int, part: int) -> float:
     model = OnlineModel(**job_of(records, {"kind": "fm", "dim": 8}), train={"seed": seed})
 
     def of_shard() -> TableDelta:
-        return in_buckets(model.table.export(), 0, BUCKETS // failure.shards)
+        return rows_in_buckets(model.table.export(), 0, BUCKETS // failure.shards)
 
     times, predicted, at = times_s(records), [], 0
     for fails_s in range(failure.every_s, times[-1], failure.every_s):
         saved, fails = np.searchsorted(times, [fails_s - failure.lost_s, fails_s])
-        predicted.append(model.follow_pages(records[at:saved]))
+        predicted.append(model.predict_and_train_slates(records[at:saved]))
         snapshot = of_shard()
-        predicted.append(model.follow_pages(records[saved:fails]))
+        predicted.append(model.predict_and_train_slates(records[saved:fails]))
         model.table.remove(of_shard().fids)
         model.table.apply(snapshot)
         at = fails
-    return auc(np.concatenate([*predicted, model.follow_pages(records[at:])]), records)
+    return auc(np.concatenate([*predicted, model.predict_and_train_slates(records[at:])]), records)
 
 
 def find(effort: Effort) -> Finding:
-    found = each(run, NAMES, list(FAILURES.values()), effort.seeds, [loaded(NAMES, effort)])[..., 0]
+    found = each(run, NAMES, list(FAILURES.values()), effort.seeds, [load_streams(NAMES, effort)])[
+        ..., 0
+    ]
     figure, every = panels(NAMES, "AUC change from lost updates", height=2.8)
     columns = []
     for axes, result in zip(every, found, strict=True):
         gains = [gain(areas, result[0]) for areas in result]
-        dots(axes, list(FAILURES), gains, named=axes is every[0])
+        plot_dots(axes, list(FAILURES), gains, named=axes is every[0])
         columns += [[mean(areas, 3) for areas in result], gains]
     headings = "updates lost", f"AUC, {NAMES[0]}", "change", NAMES[1], "change"
     return Finding([Table(headings, list(zip(FAILURES, *columns, strict=True)))], figure)

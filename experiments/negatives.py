@@ -11,7 +11,7 @@ import numpy as np
 from experiments.command import main
 from experiments.finding import Effort, Finding, Table, each, gain, mean
 from experiments.online_model import OnlineModel
-from experiments.plots import curve, panels
+from experiments.plots import panels, plot_curve
 from experiments.streams import auc, synthetic
 from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec
 
@@ -64,8 +64,8 @@ def find(effort: Effort) -> Finding:
     for correction, result in zip(CORRECTIONS, found.transpose(1, 2, 3, 0), strict=True):
         ratios = [mean(of_rate[0], 3) for of_rate in result]
         gains = [gain(of_rate[1], result[0, 1]) for of_rate in result]
-        curve(left, kept, ratios, correction)
-        curve(right, kept, gains, correction)
+        plot_curve(left, kept, ratios, correction)
+        plot_curve(right, kept, gains, correction)
         columns += [ratios, gains]
     headings = (
         "negatives kept",

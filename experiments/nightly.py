@@ -62,7 +62,7 @@ train: {{metrics: {{impression: group, window: 1d}}}}
 """
 
 
-def of_stream(name: str, folder: Path) -> tuple[Any, float]:
+def score_trilith(name: str, folder: Path) -> tuple[Any, float]:
     """Trilith: METRICS of each day from the third on, and processor seconds."""
     features = "".join(f"  - {{name: {column}, kind: categorical}}\n" for column in COLUMNS[name])
     job, metrics = folder / f"{name}.yaml", folder / f"{name}.json"
@@ -76,7 +76,7 @@ def of_stream(name: str, folder: Path) -> tuple[Any, float]:
     return [[day[figure] for figure in METRICS] for day in days[2:]], cpu_s
 
 
-def of_lightgbm(name: str, folder: Path) -> tuple[Any, float]:
+def score_lightgbm(name: str, folder: Path) -> tuple[Any, float]:
     """The same of LightGBM."""
     replay = data_file("../nightly/replay.py").resolve()
     cpu_s, said = run([sys.executable, replay, name, "live", "retrain", folder], folder)
@@ -85,7 +85,7 @@ def of_lightgbm(name: str, folder: Path) -> tuple[Any, float]:
     ], cpu_s
 
 
-def of_catboost(name: str, folder: Path) -> tuple[Any, float]:
+def score_catboost(name: str, folder: Path) -> tuple[Any, float]:
     """The same of CatBoost, over the same counters."""
     began_s = time.process_time()
     sys.path.insert(0, str(data_file("../nightly").resolve()))
@@ -138,16 +138,16 @@ def gauc(predicted: Any, labels: Any, pages: Any) -> float:
     return float(sums[:, 1].sum() / SUM_UNIT / sums[:, 0].sum())
 
 
-LEARNERS = {"Trilith": of_stream, "LightGBM": of_lightgbm, "CatBoost": of_catboost}
+LEARNERS = {"Trilith": score_trilith, "LightGBM": score_lightgbm, "CatBoost": score_catboost}
 
 
-def by_day(who: str, name: str, folder: Path) -> Any:
+def daily_metrics(who: str, name: str, folder: Path) -> Any:
     """float64[days, METRICS + 1], the last being processor seconds of the whole."""
     days, cpu_s = LEARNERS[who](name, folder)
     return np.column_stack([days, np.full(len(days), cpu_s)])
 
 
-def over_days(values: Any, weights: Any, *, signed: bool = False) -> Estimate:
+def bootstrap_mean(values: Any, weights: Any, *, signed: bool = False) -> Estimate:
     """A weighted mean, and its interval by the bootstrap."""
     drawn = np.random.default_rng(1).integers(0, len(values), (DRAWS, len(values)))
     low, high = np.quantile(np.average(values[drawn], 1, weights[drawn]), [0.025, 0.975])
@@ -192,10 +192,10 @@ def find(effort: Effort) -> Finding:
             log = log.filter(log["user_id"].to_numpy() % part == 0)
             pq.write_table(log, folder / f"{name}.parquet", row_group_size=65_536)
             weights = np.unique(log["ts"].to_numpy() // DAY_S, return_counts=True)[1][2:]
-            found = each(by_day, list(LEARNERS)[::-1], [name], [folder])[::-1, 0, 0]
+            found = each(daily_metrics, list(LEARNERS)[::-1], [name], [folder])[::-1, 0, 0]
             for who, days in zip(LEARNERS, found, strict=True):
-                behind = over_days(days[:, 1] - found[0, :, 1], weights, signed=True)
-                means = (over_days(values, weights) for values in days.T[:-1])
+                behind = bootstrap_mean(days[:, 1] - found[0, :, 1], weights, signed=True)
+                means = (bootstrap_mean(values, weights) for values in days.T[:-1])
                 rows.append(
                     (
                         f"{site}, {who}",

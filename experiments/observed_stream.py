@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.worker.guard.observation import BUCKETS, MISSING, Observation, ObservedColumns, Sums
+from trilith.worker.guard.observation import (
+    BUCKETS,
+    MISSING,
+    Observation,
+    ObservedColumns,
+    WindowTotals,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -189,7 +195,7 @@ class Stream:
         predictions = moment.predicted * moment.click
         deviation = abs(moment.ranking) * spread**0.5 + 1e-3
         batches = max(1, n // 256)
-        own = Sums(
+        own = WindowTotals(
             examples=examples,
             rejected=int(draw.binomial(examples, moment.rejected)),
             sample=n,
@@ -208,7 +214,7 @@ class Stream:
         return seen
 
 
-def flipped(moment: Moment) -> Moment:
+def flip_labels(moment: Moment) -> Moment:
     """Clicks are told as none, and the other way round."""
     wrong = max(moment.entropy, -np.log(min(moment.click, 1 - moment.click)) * 0.8)
     return replace(
@@ -221,7 +227,7 @@ def flipped(moment: Moment) -> Moment:
     )
 
 
-def shifted(moment: Moment) -> Moment:
+def shift_numbers(moment: Moment) -> Moment:
     """A column of numbers has another unit; so its values lie elsewhere."""
     values, numbers = moment.values.copy(), moment.numbers.copy()
     values[IDS, :MISSING] = np.roll(values[IDS, :MISSING], 9)
@@ -229,33 +235,33 @@ def shifted(moment: Moment) -> Moment:
     return replace(moment, values=values, numbers=numbers)
 
 
-def constant(moment: Moment) -> Moment:
+def make_item_constant(moment: Moment) -> Moment:
     """Every example has the same item."""
     values = moment.values.copy()
     values[1] = np.eye(BUCKETS)[7]
     return replace(moment, values=values)
 
 
-def absent(moment: Moment) -> Moment:
+def drop_numbers(moment: Moment) -> Moment:
     """A column of numbers is NaN."""
     values = moment.values.copy()
     values[IDS + 1] = np.eye(BUCKETS)[MISSING]
     return replace(moment, values=values)
 
 
-def swapped(moment: Moment) -> Moment:
+def swap_id_columns(moment: Moment) -> Moment:
     """A column of ids has those of another."""
     unseen = moment.unseen.copy()
     unseen[1] = 1.0
     return replace(moment, unseen=unseen)
 
 
-def unlabelled(moment: Moment) -> Moment:
+def drop_clicks(moment: Moment) -> Moment:
     """Clicks no longer come."""
     return replace(moment, click=1e-9, predicted=moment.click / 1e-9)
 
 
-def stopped(moment: Moment) -> Moment:
+def stop_traffic(moment: Moment) -> Moment:
     """Nothing comes."""
     return replace(moment, rate=0.0)
 
@@ -267,19 +273,19 @@ def clicked_by_a_bot(moment: Moment) -> Moment:
     return replace(moment, rate=10 * moment.rate, values=values)
 
 
-def crowded(moment: Moment) -> Moment:
+def multiply_traffic(moment: Moment) -> Moment:
     """Ten times as many examples, otherwise as always."""
     return replace(moment, rate=10 * moment.rate)
 
 
 POISONS: dict[str, Callable[[Moment], Moment]] = {
-    "labels flipped": flipped,
-    "a column shifted": shifted,
-    "a feature constant": constant,
-    "NaNs": absent,
-    "ids of another column": swapped,
-    "no clicks": unlabelled,
-    "upstream stop": stopped,
+    "labels flipped": flip_labels,
+    "a column shifted": shift_numbers,
+    "a feature constant": make_item_constant,
+    "NaNs": drop_numbers,
+    "ids of another column": swap_id_columns,
+    "no clicks": drop_clicks,
+    "upstream stop": stop_traffic,
     "tenfold bot": clicked_by_a_bot,
-    "tenfold traffic": crowded,
+    "tenfold traffic": multiply_traffic,
 }

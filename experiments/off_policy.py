@@ -14,7 +14,7 @@ from experiments.bandit_loop import Rules, Simulation
 from experiments.bandit_worlds import load_world
 from experiments.finding import Table, each
 from experiments.streams import data_file
-from trilith.tools.evaluation.estimates import Estimates, LoggedChoices, estimate
+from trilith.tools.evaluation.estimates import Estimates, LoggedChoices, estimate_reward
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -48,7 +48,7 @@ def evaluate_own_log(world: str, visits: int, seed: int, **keys: Any) -> tuple[f
             )
         pending = []
     log = LoggedChoices(np.repeat(np.arange(len(columns)), places), *np.hstack(columns))
-    return true_clicks / len(columns), estimate(log)
+    return true_clicks / len(columns), estimate_reward(log)
 
 
 def _predictions(agent: Trilith, requests: Sequence[Request]) -> F64:
@@ -121,7 +121,7 @@ def open_bandit(name: str) -> Campaign:
         at = np.flatnonzero(rng.uniform(size=len(kept)) < kept)
         flattened = propensities[at] * kept[at] / kept.mean()
         found.append(
-            estimate(
+            estimate_reward(
                 LoggedChoices(
                     np.arange(len(at)),
                     clicks[at],

@@ -11,7 +11,7 @@ import numpy as np
 from trilith.base.clock import SystemClock
 from trilith.job import parse_job
 from trilith.job.spec_builder import build_spec
-from trilith.model.assembly.assemble import concatenated
+from trilith.model.assembly.assemble import concat_batches
 from trilith.model.batch import Batch, Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline
@@ -20,11 +20,11 @@ from trilith.ps.client import RoutingClient
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.shard.shard import Shard
 from trilith.serving.predict.predictor import Predictor
-from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.served_blocks import build_replica
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
-from trilith.worker.stages import Stages
+from trilith.worker.stages import StageTimer
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.replay import with_replays
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.model.stages.tiers import FrozenBases
     from trilith.ps.stream import Span
-    from trilith.worker.learners import Outcome
+    from trilith.worker.learners import BatchOutcome
 
 TIME = "event_ts_us"
 # Records of whole pages: those of Globo have two each.
@@ -54,7 +54,7 @@ class OnlineModel:
         layout = self.layout = plan.examples.features.layout
 
         def make_model() -> Model:
-            model = Pipeline.of(plan.make_model())
+            model = Pipeline.from_model(plan.make_model())
             if bases is None:
                 return model
             options = {**model.spec.options, BASE: bases}
@@ -71,21 +71,21 @@ class OnlineModel:
         self.table = self._shard.table(spec.tables[0].name)
         self._batch_size = plan.train.batch_size
         self._client = RoutingClient([self._shard])
-        replica = replica_of([spec], SystemClock(), make_model=make_model)
+        replica = build_replica([spec], SystemClock(), make_model=make_model)
         # Answers requests as of the last publish().
         self.predictor = Predictor(plan.examples.features, make_model, replica, SystemClock())
         training = WorkerSettings(
             plan.train.metrics, grain=plan.train.grain or "batch", shards=plan.shards
         )
-        self._learners = LearnerFactory(make_model(), layout, training, Stages(SystemClock()))
+        self._learners = LearnerFactory(make_model(), layout, training, StageTimer(SystemClock()))
         self._learner = self._learners.make_learner(self._client)
         self._lookups = LookupBuilder(layout.tables)
         # All that was learned from, in pieces of one size.
         self._past: list[MicroBatch] = []
-        self._stream = prepare(self._latest(), self._examples, SystemClock())
+        self._stream = prepare_batches(self._latest(), self._examples, SystemClock())
         if plan.train.replay is not None:
-            self._stream = with_replays(self._stream, plan.train.replay, self._earlier)
-        self._ready = self._learners.readied(self._stream, self._learner)
+            self._stream = with_replays(self._stream, plan.train.replay, self._past_batch)
+        self._ready = self._learners.prepare_batches(self._stream, self._learner)
 
     def predict(self, records: pa.RecordBatch) -> F32:
         """The probability of each record, float32[n]."""
@@ -94,7 +94,7 @@ class OnlineModel:
         times_us = _times(records)
         features = self._examples.features.extract(records, times_us)
         batch = Batch(features.size, features.columns, features.dense, times_us)
-        return Pipeline.of(self._model).loss.predictions(self.logits(batch))
+        return Pipeline.from_model(self._model).loss.predictions(self.logits(batch))
 
     def logits(self, batch: Batch) -> F32:
         """Of examples with these features, float32[size]."""
@@ -117,7 +117,7 @@ class OnlineModel:
             found.append(learned.probabilities)
         return np.concatenate(found)
 
-    def follow_pages(self, records: pa.RecordBatch) -> F32:
+    def predict_and_train_slates(self, records: pa.RecordBatch) -> F32:
         """The same, but some pages are predicted whole before they are learned from: else one label gives the next away."""
         found = [np.empty(0, np.float32)]
         for begin in range(0, records.num_rows, PAGES):
@@ -129,7 +129,7 @@ class OnlineModel:
         """Learn from records with labels, or from those that the job samples, as one batch; how many these are."""
         return self._learn(records).prepared.batch.size
 
-    def _learn(self, records: pa.RecordBatch) -> Outcome:
+    def _learn(self, records: pa.RecordBatch) -> BatchOutcome:
         begin = self._past[-1].end if self._past else 0
         places, times_us = np.arange(begin, begin + records.num_rows), _times(records)
         self._past.append(
@@ -147,8 +147,8 @@ class OnlineModel:
         ready = next(self._ready)
         invalid = ready.prepared.records.invalid_records
         assert not invalid, invalid[0]  # noqa: S101
-        self._learner.offer(ready)
-        self._learner.advance()
+        self._learner.enqueue(ready)
+        self._learner.train_next()
         [outcome] = self._learner.collect()
         return outcome
 
@@ -156,14 +156,14 @@ class OnlineModel:
         while True:
             yield self._past[-1]
 
-    def _earlier(self, span: Span) -> Batch:
+    def _past_batch(self, span: Span) -> Batch:
         """What was learned from some records."""
         piece_size = self._past[0].end
         pieces = self._past[span.begin // piece_size : -(-span.end // piece_size)]
         pieces[-1] = pieces[-1].split_at(span.end)[0]
         pieces[0] = pieces[0].split_at(span.begin)[1]
-        return concatenated(
-            [prepared.batch for prepared in prepare(pieces, self._examples, SystemClock())]
+        return concat_batches(
+            [prepared.batch for prepared in prepare_batches(pieces, self._examples, SystemClock())]
         )
 
 

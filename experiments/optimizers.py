@@ -14,7 +14,7 @@ import pyarrow as pa
 from experiments.finding import Effort, Finding, Table, change, each, mean
 from experiments.online_model import OnlineModel
 from experiments.plots import panels
-from experiments.streams import STREAMS, auc, job_of, loaded, log_loss
+from experiments.streams import STREAMS, auc, job_of, load_streams, log_loss
 
 NAMES = ("Globo, crossed", "MovieLens")
 RATES = (0.01, 0.03, 0.1, 0.3, 1.0)
@@ -63,7 +63,7 @@ def run(
     if setting.kind != "kalman":
         job["tables"] = {"default": {"optimizer": optimizer}}
     model = OnlineModel(**job, train={"seed": seed})
-    predicted = model.follow_pages(records)
+    predicted = model.predict_and_train_slates(records)
     used = int(np.count_nonzero(model.table.export().weights))
     return used, 1 - auc(predicted, records), log_loss(predicted, records)
 
@@ -75,7 +75,7 @@ def _at_best_rate(
 
 
 def find(effort: Effort) -> Finding:
-    part = loaded(NAMES, Effort(range(effort.seeds.stop), effort.size))
+    part = load_streams(NAMES, Effort(range(effort.seeds.stop), effort.size))
     figure, every = panels(NAMES, "nonzero weights", "AucLoss against ftrl, %", height=4)
     tables = []
     for axes, stream in zip(every, NAMES, strict=True):

@@ -26,7 +26,7 @@ def panels(
     return figure, found
 
 
-def curve(
+def plot_curve(
     axes: Any, xs: Sequence[Any], found: Sequence[Estimate], label: str | None = None
 ) -> None:
     """Estimates along an axis of numbers or names."""
@@ -39,7 +39,9 @@ def curve(
         axes.legend(frameon=False, fontsize=8)
 
 
-def dots(axes: Any, names: Sequence[str], found: Sequence[Estimate], *, named: bool = True) -> None:
+def plot_dots(
+    axes: Any, names: Sequence[str], found: Sequence[Estimate], *, named: bool = True
+) -> None:
     """Estimates one below the other. named: whether the names are shown."""
     values, margins = (
         [estimate.value for estimate in found],

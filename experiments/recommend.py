@@ -19,7 +19,7 @@ import pyarrow as pa
 import trilith
 from experiments.finding import Effort, Estimate, Finding, Table, UnknownPartError
 from experiments.interaction_logs import K, file_of, gains, read_log
-from experiments.plots import dots, panels
+from experiments.plots import panels, plot_dots
 from experiments.recommend_baselines import Baselines
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ def _measure(name: str, methods: Sequence[str], effort: Effort) -> dict[str, F64
     return found
 
 
-def over_requests(values: Any, *, signed: bool = False) -> Estimate:
+def mean_with_interval(values: Any, *, signed: bool = False) -> Estimate:
     """Return the mean of a value for each request, with its 95% interval."""
     margin = 1.96 * np.std(values, ddof=1) / np.sqrt(len(values))
     return Estimate(float(np.mean(values)), float(margin), 3, signed)
@@ -146,9 +146,9 @@ def _replay_table(results: Results, methods: Sequence[str], metric: str) -> Tabl
         own = {
             name: np.sign(values) if metric == "HR" else values for name, values in found.items()
         }
-        column = [over_requests(own[name]) for name in methods]
+        column = [mean_with_interval(own[name]) for name in methods]
         if (ours := own.pop("trilith", None)) is not None and own:
-            column.append(over_requests(ours - max(own.values(), key=np.mean), signed=True))
+            column.append(mean_with_interval(ours - max(own.values(), key=np.mean), signed=True))
         columns.append(column)
     names = [*(METHODS[name] for name in methods), "Trilith minus the best baseline"]
     headings = (f"{metric}@{K}", *(LOGS[name] for name in results))
@@ -165,7 +165,7 @@ def _leave_last_out_table(results: Results, methods: Sequence[str]) -> Table:
             values for found in results.values() for values in (found[name] > 0, found[name])
         ]
         rows.append(
-            ["popular" if name == "popular" else METHODS[name], *map(over_requests, columns)]
+            ["popular" if name == "popular" else METHODS[name], *map(mean_with_interval, columns)]
         )
     headings = [heading for log in results for heading in (f"{LOGS[log]}, HR@{K}", f"NDCG@{K}")]
     return Table(("leave-last-out", *headings), rows)
@@ -184,10 +184,10 @@ def find(effort: Effort) -> Finding:
     tables = [_replay_table(replayed, methods, metric) for metric in ("HR", "NDCG") if replayed]
     tables += [_leave_last_out_table(last_out, few)] if last_out else []
     hits = {
-        f"{LOGS[log]}: {METHODS[name]}": over_requests(values > 0)
+        f"{LOGS[log]}: {METHODS[name]}": mean_with_interval(values > 0)
         for log, found in (replayed or last_out).items()
         for name, values in found.items()
     }
     figure, [axes] = panels([""], f"HR@{K}; higher is better", height=1 + 0.2 * len(hits))
-    dots(axes, list(hits), list(hits.values()))
+    plot_dots(axes, list(hits), list(hits.values()))
     return Finding(tables, figure, "the test requests")

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from experiments.finding import Effort, Finding, Table, each, mean
 from experiments.online_model import OnlineModel
-from experiments.plots import dots, panels
-from experiments.streams import LABEL, job_of, rmse, stars
+from experiments.plots import panels, plot_dots
+from experiments.streams import LABEL, job_of, movielens_100k_ratings, rmse
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -20,13 +20,13 @@ PUBLISHED = {"River, baseline": "0.954", "River, biased factorization": "0.948"}
 MODELS = (*PUBLISHED, "fm", "deepfm")
 
 
-def rater(kind: str, records: pa.RecordBatch, seed: int) -> OnlineModel:
+def make_rating_model(kind: str, records: pa.RecordBatch, seed: int) -> OnlineModel:
     """One of our models of ratings, at its defaults."""
     job = job_of(records, {"kind": kind}) | {"label": {"column": LABEL, "loss": "squared"}}
     return OnlineModel(**job, train={"seed": seed})
 
 
-def _of_river(name: str, records: pa.RecordBatch, seed: int) -> list[float]:
+def _river_predictions(name: str, records: pa.RecordBatch, seed: int) -> list[float]:
     optim: Any = import_module("river.optim")
     reco: Any = import_module("river.reco")
     if name == "River, baseline":
@@ -49,14 +49,14 @@ def _of_river(name: str, records: pa.RecordBatch, seed: int) -> list[float]:
 
 def run(name: str, seed: int, most: int) -> float:
     """Progressive RMSE."""
-    records = stars().slice(0, most)
+    records = movielens_100k_ratings().slice(0, most)
     if name in PUBLISHED:
-        return rmse(_of_river(name, records, seed), records)
-    return rmse(rater(name, records, seed).follow(records), records)
+        return rmse(_river_predictions(name, records, seed), records)
+    return rmse(make_rating_model(name, records, seed).follow(records), records)
 
 
 def find(effort: Effort) -> Finding:
-    most = effort.of(3_000, len(stars()), len(stars()))
+    most = effort.of(3_000, len(movielens_100k_ratings()), len(movielens_100k_ratings()))
     found = [mean(values) for values in each(run, MODELS, effort.seeds, [most])[..., 0]]
     names = [name if name in PUBLISHED else f"Trilith, {name}" for name in MODELS]
     rows = [
@@ -64,5 +64,5 @@ def find(effort: Effort) -> Finding:
         for name, estimate in zip(names, found, strict=True)
     ]
     figure, [axes] = panels([""], "progressive RMSE; lower is better", height=2.2)
-    dots(axes, names, found)
+    plot_dots(axes, names, found)
     return Finding([Table(("model", "RMSE, published", "RMSE, measured"), rows)], figure)

@@ -19,8 +19,8 @@ import numpy as np
 from experiments.command import main
 from experiments.finding import Effort, Finding, Table, each, gain, mean
 from experiments.online_model import OnlineModel
-from experiments.plots import dots, panels
-from experiments.streams import DAY_S, LABEL, STREAMS, TIME, auc, loaded, log_loss, times_s
+from experiments.plots import panels, plot_dots
+from experiments.streams import DAY_S, LABEL, STREAMS, TIME, auc, load_streams, log_loss, times_s
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -74,11 +74,11 @@ class MidnightBase:
     def logits(self, batch: Batch) -> F32:
         return self.model.logits(batch)
 
-    def base(self, number: int) -> MidnightBase:
+    def get_base_model(self, number: int) -> MidnightBase:
         del number
         return self
 
-    def newest(self) -> int:
+    def newest_number(self) -> int:
         return self.number
 
 
@@ -151,12 +151,12 @@ def _learn(model: OnlineModel, records: pa.RecordBatch, step: int) -> None:
 
 
 def find(effort: Effort) -> Finding:
-    found = each(run, NAMES, WAYS, effort.seeds, [loaded(NAMES, effort)])[..., 0, :]
+    found = each(run, NAMES, WAYS, effort.seeds, [load_streams(NAMES, effort)])[..., 0, :]
     figure, every = panels(NAMES, "log loss vs. daily sync")
     names, tables = [way.name for way in WAYS], []
     for axes, stream, by_way in zip(every, NAMES, found, strict=True):
         gains = [gain(result[:, 1], by_way[DAILY, :, 1]) for result in by_way]
-        dots(axes, names, gains, named=axes is every[0])
+        plot_dots(axes, names, gains, named=axes is every[0])
         rows = [
             (
                 name,

@@ -60,7 +60,7 @@ def _timed(table: pa.Table) -> pa.RecordBatch:
     return one_batch(table.drop_columns([click_sets.TIME]).append_column(TIME, times_us))
 
 
-def _of_some(table: pa.Table, user: str, seed: int, part: int) -> pa.Table:
+def _sample_users(table: pa.Table, user: str, seed: int, part: int) -> pa.Table:
     """The records of one user in so many."""
     users = table[user].cast(pa.int64()).to_numpy()
     chosen = np.random.default_rng(seed).integers(0, part, users.max() + 1) == 0
@@ -71,14 +71,14 @@ def _of_some(table: pa.Table, user: str, seed: int, part: int) -> pa.Table:
 def news(seed: int, part: int) -> pa.RecordBatch:
     """Nine days of Globo.com, each click beside an article that others read shortly before; of one user in so many."""
     data_file("globo")
-    return _timed(_of_some(click_sets.globo_clicks(seed), "user_id", seed, part))
+    return _timed(_sample_users(click_sets.globo_clicks(seed), "user_id", seed, part))
 
 
 @cache
 def crossed_news(seed: int, part: int) -> pa.RecordBatch:
     """The same with the article crossed with each other column, as a linear model needs it: most of these ids are rare."""
     found: Any = news(seed, part)
-    for name in ids_of(found):
+    for name in feature_columns(found):
         if name != "article":
             pairs = found["article"].to_numpy() << 32 | found[name].to_numpy()
             found = found.append_column(f"article_{name}", pa.array(pairs))
@@ -87,7 +87,7 @@ def crossed_news(seed: int, part: int) -> pa.RecordBatch:
 
 
 @cache
-def made_up(seed: int, part: int) -> pa.RecordBatch:
+def synthetic_news(seed: int, part: int) -> pa.RecordBatch:
     """Nine days on which items live for a day, and their appeal turns in two."""
     records = 2_000_000 // part
     spec = ClickStreamSpec(
@@ -111,25 +111,25 @@ def _likes(name: str) -> pa.Table:
     return click_sets.STREAMS[name]().table
 
 
-def _nine_tenths(name: str, seed: int, part: int) -> pa.RecordBatch:
-    table = _of_some(_likes(name), "user", seed, max(1, part // 8))
+def _sample_ratings(name: str, seed: int, part: int) -> pa.RecordBatch:
+    table = _sample_users(_likes(name), "user", seed, max(1, part // 8))
     return _timed(table.filter(pa.array(np.random.default_rng(seed).random(len(table)) < 0.9)))
 
 
 @cache
 def movielens(seed: int, part: int) -> pa.RecordBatch:
     """Who liked which film, of half of MovieLens 1M: nine ratings in ten. It is small, so only parts beyond 8 thin it out."""
-    return _nine_tenths("movielens", seed, part)
+    return _sample_ratings("movielens", seed, part)
 
 
 @cache
 def movietweetings(seed: int, part: int) -> pa.RecordBatch:
     """The same of half a year of MovieTweetings."""
-    return _nine_tenths("movietweetings", seed, part)
+    return _sample_ratings("movietweetings", seed, part)
 
 
 @cache
-def stars() -> pa.RecordBatch:
+def movielens_100k_ratings() -> pa.RecordBatch:
     """The ratings of MovieLens 100K in the order of time."""
     table = csv.read_csv(
         data_file("movielens-100k/ml-100k.inter.gz"),
@@ -142,13 +142,13 @@ def stars() -> pa.RecordBatch:
 STREAMS: dict[str, Callable[[int, int], pa.RecordBatch]] = {
     "Globo": news,
     "Globo, crossed": crossed_news,
-    "synthetic": made_up,
+    "synthetic": synthetic_news,
     "MovieLens": movielens,
     "MovieTweetings": movietweetings,
 }
 
 
-def loaded(names: Iterable[str], effort: Effort) -> int:
+def load_streams(names: Iterable[str], effort: Effort) -> int:
     """Read these streams for all seeds; the part of them that this effort takes."""
     part = effort.of(128, 8, 1)
     for name in names:
@@ -157,14 +157,16 @@ def loaded(names: Iterable[str], effort: Effort) -> int:
     return part
 
 
-def ids_of(records: pa.RecordBatch) -> list[str]:
+def feature_columns(records: pa.RecordBatch) -> list[str]:
     """The columns that are features."""
     return [name for name in records.schema.names if name not in (LABEL, TIME, "weight")]
 
 
 def job_of(records: pa.RecordBatch, model: dict[str, Any], **of_features: Any) -> dict[str, Any]:
     """The sections of a job that learns its labels from all its ids."""
-    features = [{"name": name, "kind": "categorical", **of_features} for name in ids_of(records)]
+    features = [
+        {"name": name, "kind": "categorical", **of_features} for name in feature_columns(records)
+    ]
     return {"features": features, "model": model, "label": {"column": LABEL}}
 
 

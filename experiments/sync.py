@@ -9,8 +9,8 @@ import numpy as np
 
 from experiments.finding import Effort, Finding, Table, each, gain, mean
 from experiments.online_model import OnlineModel
-from experiments.plots import curve, panels
-from experiments.streams import DAY_S, STREAMS, auc, job_of, loaded, times_s
+from experiments.plots import panels, plot_curve
+from experiments.streams import DAY_S, STREAMS, auc, job_of, load_streams, times_s
 
 NAMES = ("Globo", "synthetic")
 INTERVALS_S = {"never": 3 * DAY_S, "5 h": 18_000, "1 h": 3_600, "30 min": 1_800, "5 min": 300}
@@ -40,12 +40,12 @@ def run(stream: str, seed: int, part: int) -> list[float]:
 
 
 def find(effort: Effort) -> Finding:
-    found = each(run, NAMES, effort.seeds, [loaded(NAMES, effort)])[:, :, 0]
+    found = each(run, NAMES, effort.seeds, [load_streams(NAMES, effort)])[:, :, 0]
     figure, every = panels(NAMES, "sync interval", "AUC above a model that is never synced")
     columns = []
     for axes, result in zip(every, found, strict=True):
         gains = [gain(areas, result[:, 0]) for areas in result.T]
-        curve(axes, list(INTERVALS_S), gains)
+        plot_curve(axes, list(INTERVALS_S), gains)
         columns += [[mean(areas, 3) for areas in result.T], gains]
     rows = [
         (name, PUBLISHED.get(name, ""), *cells)

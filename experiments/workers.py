@@ -18,11 +18,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from experiments.finding import Effort, Finding, Table, change, each, mean
-from experiments.plots import curve, panels
+from experiments.plots import panels, plot_curve
 from experiments.streams import DAY_S, TIME, job_of, news, times_s
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.schema.job_file import load_job
 
 MODELS: dict[str, dict[str, Any]] = {
@@ -74,7 +74,7 @@ def run(model: str, setup: tuple[int, int], seed: int, part: int) -> float:
         shutil.copy(RANKERS, folder)
         (folder / "job.yaml").write_text(json.dumps(job))
         with LocalRun(
-            resolve(load_job(folder / "job.yaml")), clock=SystemClock(), serve=False
+            resolve_plan(load_job(folder / "job.yaml")), clock=SystemClock(), serve=False
         ) as local:
             return float(local.run().log_loss or np.nan)
 
@@ -90,12 +90,12 @@ def find(effort: Effort) -> Finding:
     rows = []
     for name, (alone, single, *several) in zip(MODELS, found, strict=True):
         relative = [change(values, single) for values in (single, *several)]
-        curve(
+        plot_curve(
             losses,
             ["one\nprocess", *map(str, counts)],
             [mean(values) for values in (alone, single, *several)],
         )
-        curve(changes, [*map(str, counts)], relative, name)
+        plot_curve(changes, [*map(str, counts)], relative, name)
         rows.append((name, mean(alone, 3), mean(single, 3), *relative[1:]))
     headings = (
         "",

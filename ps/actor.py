@@ -95,13 +95,13 @@ class ShardActor:
         # the size of the largest epoch or save. Two fixed threads avoid that, and epochs do not wait for
         # saves. stop() leaves them running, so that a later call still fails with the shard server's own
         # error.
-        self._sealing = ThreadPoolExecutor(1, "sealing")
+        self._seal_executor = ThreadPoolExecutor(1, "sealing")
         self._unattended = (
             None
             if spec.seal_every_s is None
             else UnattendedEpochs(self.shard_server, spec.seal_every_s)
         )
-        self._saving = ThreadPoolExecutor(1, "saving")
+        self._save_executor = ThreadPoolExecutor(1, "saving")
 
     # ActorPort calls these by the names of the shard server's methods.
     hello = _forwarded(ShardServer.hello)
@@ -130,16 +130,16 @@ class ShardActor:
         self._stopped.set()
 
     def prepare_seal(self, term: int) -> None:
-        self._sealing.submit(self.shard_server.prepare_seal, term).result()
+        self._seal_executor.submit(self.shard_server.prepare_seal, term).result()
 
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
-        self._sealing.submit(self.shard_server.cut, term, epoch, sealed_us).result()
+        self._seal_executor.submit(self.shard_server.cut, term, epoch, sealed_us).result()
 
     def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
-        return self._sealing.submit(self.shard_server.seal, term, epoch, sealed_us).result()
+        return self._seal_executor.submit(self.shard_server.seal, term, epoch, sealed_us).result()
 
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
-        return self._saving.submit(self.shard_server.save, term, after, upto).result()
+        return self._save_executor.submit(self.shard_server.save, term, after, upto).result()
 
 
 def _node_ip() -> str:

@@ -102,18 +102,20 @@ class AdmissionFilter:
         self._half_window_s = None if window_s is None else window_s // 2
         self._slot_policy, self._policies = _policy_arrays(slots)
         thresholds = [p.occurrences for p in slots.values() if isinstance(p, AdmitAfter)]
-        self._counts = any(n > 1 for n in thresholds)
-        self._grows = self._counts and remembered_fids is None
+        self._needs_counts = any(n > 1 for n in thresholds)
+        self._can_grow = self._needs_counts and remembered_fids is None
         lines, most = 1, remembered_fids or DEFAULT_REMEMBERED_FIDS
-        while self._counts and lines * sketch.KEYS_PER_LINE < most:
+        while self._needs_counts and lines * sketch.KEYS_PER_LINE < most:
             lines *= 2
         # Address space is reserved for the largest size, so that growth moves nothing.
-        self._most_lines = lines
+        self._max_lines = lines
         self._cells = _aligned_zeros(lines * sketch.LINE_BYTES)
-        self._changed: U64 = np.zeros(-(-lines // _WORD_BITS), dtype=np.uint64)
+        self._dirty_lines: U64 = np.zeros(-(-lines // _WORD_BITS), dtype=np.uint64)
         self._clock = np.zeros(sketch.CLOCK_WIDTH, dtype=np.int64)
         self._clock[sketch.PERIOD] = 1
-        self._resize(_FIRST_REMEMBERED_FIDS // sketch.KEYS_PER_LINE if self._grows else lines)
+        self._set_line_count(
+            _FIRST_REMEMBERED_FIDS // sketch.KEYS_PER_LINE if self._can_grow else lines
+        )
         self._clock[sketch.WIDE] = any(n > sketch.NARROW_CEILING for n in thresholds)
         self._clock[sketch.SEED : sketch.SEED + 1].view(np.uint64)[0] = seed & (2**64 - 1)
 
@@ -127,31 +129,31 @@ class AdmissionFilter:
             self._cells.view(np.uint16),
             self._cells.view(np.int64),
             self._clock,
-            self._changed,
+            self._dirty_lines,
         )
 
     @property
     def allocated_bytes(self) -> int:
         """The size of the part of the sketch that is in use."""
-        return self._lines * sketch.LINE_BYTES
+        return self._line_count * sketch.LINE_BYTES
 
     def grow(self, rejected: int) -> None:
         """Double a sketch without a configured size, if it is half full and has saved enough rows.
 
         Called once per push. No count changes. rejected: The occurrences that the table has rejected so far.
         """
-        if not self._grows:
+        if not self._can_grow:
             return
-        lines, limit = self._lines, self._clock.item(sketch.KEY_LIMIT)
+        lines, limit = self._line_count, self._clock.item(sketch.KEY_LIMIT)
         is_needed = 2 * self._clock.item(sketch.KEYS) >= limit
-        if is_needed and lines < self._most_lines and rejected >= _REJECTED_PER_FID * 2 * limit:
-            self._resize(2 * lines)
+        if is_needed and lines < self._max_lines and rejected >= _REJECTED_PER_FID * 2 * limit:
+            self._set_line_count(2 * lines)
             # One more bit of an ID's hash now chooses between two copies of its line.
-            self._lines_2d[lines:] = self._lines_2d[:lines]
+            self._cells_by_line[lines:] = self._cells_by_line[:lines]
             self._clock[sketch.KEYS] *= 2
             self.mark_all()
 
-    def advance(self, now_s: int) -> None:
+    def advance_clock(self, now_s: int) -> None:
         """Advance the filter's event time. Called once per push; earlier times are ignored."""
         clock = self._clock
         if now_s <= clock[sketch.NOW_S]:
@@ -168,7 +170,7 @@ class AdmissionFilter:
             clock[sketch.KEYS] = 0
             clock[sketch.PERIOD_START_S] += halves * self._half_window_s
 
-    def count(self, fid: int) -> int | None:
+    def estimate_count(self, fid: int) -> int | None:
         """Estimate the recent occurrences of a feature ID that has no embedding yet. It may overcount
         slightly.
 
@@ -180,21 +182,21 @@ class AdmissionFilter:
         _, _, cells, wide_cells, periods, clock, _ = self.arrays
         return int(sketch.sketch_count(np.uint64(fid), cells, wide_cells, periods, clock))
 
-    def delta(self) -> FilterDelta | None:
+    def take_delta(self) -> FilterDelta | None:
         """Return the parts of the count sketch changed since the last call, or None if nothing is counted."""
-        if not self._counts:
+        if not self._needs_counts:
             return None
         lines = self._changed_lines()
-        self._changed[:] = 0
-        return self._taken(lines)
+        self._dirty_lines[:] = 0
+        return self._export_lines(lines)
 
     def export(self) -> FilterDelta | None:
         """Return a copy of the sketch's unexpired counts, without affecting change tracking."""
-        if not self._counts:
+        if not self._needs_counts:
             return None
-        periods = self._periods
+        periods = self._line_periods
         counting = (periods > 0) & (periods >= self._clock[sketch.PERIOD] - 1)
-        return self._taken(np.flatnonzero(counting))
+        return self._export_lines(np.flatnonzero(counting))
 
     def apply(self, delta: FilterDelta, *, replace: bool) -> None:
         """Copy another filter's counts and clock into this filter, without marking them as changed.
@@ -205,14 +207,14 @@ class AdmissionFilter:
         CorruptBlockError if the delta is malformed. The filter is unchanged after an error.
         """
         self.check(delta)
-        if not self._counts:
+        if not self._needs_counts:
             return
-        if replace or delta.total_lines != self._lines:
+        if replace or delta.total_lines != self._line_count:
             # Clear only the lines in use, to avoid committing untouched memory pages.
-            self._lines_2d[np.flatnonzero(self._periods)] = 0
-            self._changed[:] = 0
-            self._resize(delta.total_lines)
-        self._lines_2d[delta.lines] = delta.cells
+            self._cells_by_line[np.flatnonzero(self._line_periods)] = 0
+            self._dirty_lines[:] = 0
+            self._set_line_count(delta.total_lines)
+        self._cells_by_line[delta.lines] = delta.cells
         self._clock[list(_SAVED)] = (
             delta.period,
             delta.keys,
@@ -227,20 +229,20 @@ class AdmissionFilter:
         changed. Raises the same errors as apply().
         """
         self.check(delta)
-        if not self._counts:
+        if not self._needs_counts:
             return
-        self._check_size(delta, self._lines)
+        self._check_size(delta, self._line_count)
         clock = self._clock
         period = max(int(clock[sketch.PERIOD]), delta.period)
-        in_use = np.flatnonzero(self._periods)
-        self._periods[in_use] += period - clock[sketch.PERIOD]
+        in_use = np.flatnonzero(self._line_periods)
+        self._line_periods[in_use] += period - clock[sketch.PERIOD]
         cell = np.uint16 if clock[sketch.WIDE] else np.uint8
-        theirs = _this_and_last(delta.cells, delta.period, cell)
-        ours = _this_and_last(self._lines_2d[delta.lines], period, cell)
+        theirs = _recent_period_counts(delta.cells, delta.period, cell)
+        ours = _recent_period_counts(self._cells_by_line[delta.lines], period, cell)
         merged = np.empty_like(delta.cells)
         merged[:, :_HEADER_BYTES].view(np.int64)[:] = period
         merged[:, _HEADER_BYTES:] = np.maximum(theirs, ours).view(np.uint8)
-        self._lines_2d[delta.lines] = merged
+        self._cells_by_line[delta.lines] = merged
         clock[list(_SAVED)] = (
             period,
             max(int(clock[sketch.KEYS]), delta.keys),
@@ -249,43 +251,49 @@ class AdmissionFilter:
         )
 
     def mark_all(self) -> None:
-        """Mark the whole sketch as changed, so that the next delta() returns all of it."""
-        whole, rest = divmod(self._lines, _WORD_BITS)
-        self._changed[:whole] = np.uint64(2**64 - 1)
+        """Mark the whole sketch as changed, so that the next take_delta() returns all of it."""
+        whole, rest = divmod(self._line_count, _WORD_BITS)
+        self._dirty_lines[:whole] = np.uint64(2**64 - 1)
         if rest:
-            self._changed[whole] = np.uint64((1 << rest) - 1)
+            self._dirty_lines[whole] = np.uint64((1 << rest) - 1)
 
     def mark_different(self, other: AdmissionFilter) -> None:
-        """Mark the parts of the count sketch that differ from `other`, so that the next delta() returns them.
+        """Mark the parts of the count sketch that differ from `other`, so that the next take_delta() returns them.
 
         Parts that have expired only in `other` are marked too. If the configurations differ, all are marked.
         """
-        if (self._lines, self._clock[sketch.WIDE]) != (other._lines, other._clock[sketch.WIDE]):
+        if (self._line_count, self._clock[sketch.WIDE]) != (
+            other._line_count,
+            other._clock[sketch.WIDE],
+        ):
             self.mark_all()
             return
         # A line of period 0 was never written.
         here, there = max(self._clock[sketch.PERIOD] - 1, 1), other._clock[sketch.PERIOD] - 1
-        for begin in range(0, self._lines, _COMPARED_LINES):
-            part = slice(begin, min(begin + _COMPARED_LINES, self._lines))
-            mine, its = self._lines_2d[part].view(np.uint64), other._lines_2d[part].view(np.uint64)
+        for begin in range(0, self._line_count, _COMPARED_LINES):
+            part = slice(begin, min(begin + _COMPARED_LINES, self._line_count))
+            mine, its = (
+                self._cells_by_line[part].view(np.uint64),
+                other._cells_by_line[part].view(np.uint64),
+            )
             differ = (mine != its).any(axis=1)
-            differ |= (self._periods[part] >= here) & (other._periods[part] < there)
+            differ |= (self._line_periods[part] >= here) & (other._line_periods[part] < there)
             octets = np.packbits(differ, bitorder="little")
             # Only the last chunk can end inside a word.
             octets = np.pad(octets, (0, -octets.size % (_WORD_BITS // 8)))
             words = octets.view(np.uint64)
             first = begin // _WORD_BITS
-            self._changed[first : first + words.size] |= words
+            self._dirty_lines[first : first + words.size] |= words
 
     def rewind(self, earlier: AdmissionFilter) -> None:
         """Copy the counts and clock of a filter with the same settings, and mark the counts that change."""
         earlier.mark_different(self)
-        self.apply(earlier._taken(earlier._changed_lines()), replace=False)
-        self._changed |= earlier._changed
+        self.apply(earlier._export_lines(earlier._changed_lines()), replace=False)
+        self._dirty_lines |= earlier._dirty_lines
 
-    def forget_changes(self) -> None:
+    def clear_changes(self) -> None:
         """Forget which counts have changed. Use this when replicas received the changes another way."""
-        self._changed[:] = 0
+        self._dirty_lines[:] = 0
 
     def check(self, delta: FilterDelta) -> None:
         """Validate counts exported by another admission filter. Raises the same errors as apply()."""
@@ -319,52 +327,54 @@ class AdmissionFilter:
                 f"an admission filter in period {delta.period} is corrupt: it contains an invalid "
                 "period or count"
             )
-        if not self._counts:
+        if not self._needs_counts:
             return
-        is_possible = delta.total_lines.bit_count() == 1 and delta.total_lines <= self._most_lines
-        self._check_size(delta, delta.total_lines if self._grows and is_possible else self._lines)
+        is_possible = delta.total_lines.bit_count() == 1 and delta.total_lines <= self._max_lines
+        self._check_size(
+            delta, delta.total_lines if self._can_grow and is_possible else self._line_count
+        )
 
     def _check_size(self, delta: FilterDelta, lines: int) -> None:
         wide = bool(self._clock[sketch.WIDE])
         if (delta.wide, delta.total_lines) != (wide, lines):
             raise SpecError(
-                f"the saved admission filter has {delta.total_lines} lines of {_cell_name(delta.wide)} "
-                f"cells, but this table is configured for {lines} lines of {_cell_name(wide)} "
+                f"the saved admission filter has {delta.total_lines} lines of {_cell_width_label(delta.wide)} "
+                f"cells, but this table is configured for {lines} lines of {_cell_width_label(wide)} "
                 "cells; keep remembered_fids and occurrences unchanged, or restore without the filter"
             )
 
-    def _resize(self, lines: int) -> None:
+    def _set_line_count(self, lines: int) -> None:
         self._clock[sketch.KEY_LIMIT] = lines * sketch.KEYS_PER_LINE
         self._clock[sketch.LINE_MASK] = lines - 1
 
     @property
-    def _lines(self) -> int:
+    def _line_count(self) -> int:
         return int(self._clock.item(sketch.LINE_MASK)) + 1
 
     @property
-    def _lines_2d(self) -> U8:
-        return self._cells.reshape(-1, sketch.LINE_BYTES)[: self._lines]
+    def _cells_by_line(self) -> U8:
+        return self._cells.reshape(-1, sketch.LINE_BYTES)[: self._line_count]
 
     @property
-    def _periods(self) -> I64:
+    def _line_periods(self) -> I64:
         """A view of the time period in which each 64-byte line of the count sketch was last written."""
-        return self._lines_2d.view(np.int64)[:, 0]
+        return self._cells_by_line.view(np.int64)[:, 0]
 
     def _changed_lines(self) -> I64:
-        words = np.flatnonzero(self._changed)
-        octets = self._changed[words].view(np.uint8).reshape(words.size, _WORD_BITS // 8)
+        words = np.flatnonzero(self._dirty_lines)
+        octets = self._dirty_lines[words].view(np.uint8).reshape(words.size, _WORD_BITS // 8)
         which, bit = np.nonzero(np.unpackbits(octets, axis=1, bitorder="little"))
         return words[which] * _WORD_BITS + bit
 
-    def _taken(self, lines: I64) -> FilterDelta:
+    def _export_lines(self, lines: I64) -> FilterDelta:
         numbers: U32 = lines.astype(np.uint32)
-        cells: U8 = self._lines_2d[lines]
+        cells: U8 = self._cells_by_line[lines]
         numbers.setflags(write=False)
         cells.setflags(write=False)
         clock = self._clock
         return FilterDelta(
             wide=bool(clock[sketch.WIDE]),
-            total_lines=self._lines,
+            total_lines=self._line_count,
             period=int(clock[sketch.PERIOD]),
             keys=int(clock[sketch.KEYS]),
             period_start_s=int(clock[sketch.PERIOD_START_S]),
@@ -377,7 +387,7 @@ class AdmissionFilter:
 _SAVED = (sketch.PERIOD, sketch.KEYS, sketch.PERIOD_START_S, sketch.NOW_S)
 
 
-def enlarged(export: FilterDelta, lines: int) -> FilterDelta:
+def enlarge_export(export: FilterDelta, lines: int) -> FilterDelta:
     """Return the export that a filter would have after growing to `lines`, a multiple of its size."""
     begins = np.arange(0, lines, export.total_lines, dtype=np.uint32)
     return dataclasses.replace(
@@ -389,7 +399,7 @@ def enlarged(export: FilterDelta, lines: int) -> FilterDelta:
     )
 
 
-def _this_and_last(lines: U8, period: int, cell: type[np.uint8 | np.uint16]) -> U8 | U16:
+def _recent_period_counts(lines: U8, period: int, cell: type[np.uint8 | np.uint16]) -> U8 | U16:
     """Extract the counts of the current and the previous period from the sketch's cache lines, uint8[n, 64]."""
     periods = lines[:, :_HEADER_BYTES].copy().view(np.int64)[:, 0]
     counted = cast("U8 | U16", lines[:, _HEADER_BYTES:].copy().view(cell))
@@ -401,7 +411,7 @@ def _this_and_last(lines: U8, period: int, cell: type[np.uint8 | np.uint16]) -> 
     return counted
 
 
-def _cell_name(wide: int) -> str:
+def _cell_width_label(wide: int) -> str:
     return "16-bit" if wide else "8-bit"
 
 
@@ -419,7 +429,7 @@ def _policy_arrays(slots: Mapping[int, Admission]) -> tuple[U8, F64]:
     for slot, policy in slots.items():
         if not 0 <= slot < _SLOTS:
             raise SpecError(f"slot {slot} is out of range; slots are 0 to {_SLOTS - 1:,}")
-        key = _kind_and_parameter(policy)
+        key = _encode_policy(policy)
         number = known.setdefault(key, len(known))
         if number > _MAX_POLICIES:
             raise SpecError(
@@ -430,7 +440,7 @@ def _policy_arrays(slots: Mapping[int, Admission]) -> tuple[U8, F64]:
     return slot_policy, np.array(list(known), dtype=np.float64).reshape(-1)
 
 
-def _kind_and_parameter(policy: Admission) -> tuple[int, float]:
+def _encode_policy(policy: Admission) -> tuple[int, float]:
     """Encode a policy for the kernel. A policy that always admits becomes ADMIT_ALL."""
     if isinstance(policy, AdmitAfter) and policy.occurrences > 1:
         return admit.ADMIT_AFTER, float(policy.occurrences)

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from trilith.base.errors import PsError, ShapeError
-from trilith.ps.dense.slices import Slice, is_large, join_weights, slice_of
+from trilith.ps.dense.slices import Slice, is_large, join_weights, parse_slice_key
 from trilith.ps.gradients import check_push
 from trilith.ps.kernels.routing import group_by_shard
 from trilith.ps.messages import (
     WITH_STATE,
     Origin,
-    Pulled,
+    PulledWeights,
     Push,
     PushReceipt,
     RowGradients,
@@ -23,7 +23,7 @@ from trilith.ps.messages import (
 )
 from trilith.ps.shard.buckets import dense_owner, even_shard_map
 from trilith.ps.shard.handle import BundlingShard, ShardHandle
-from trilith.ps.stream import oldest
+from trilith.ps.stream import min_positions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -43,14 +43,14 @@ class Route:
     order: I64
     starts: list[int]
 
-    def of(self, shard: int) -> slice:
+    def shard_slice(self, shard: int) -> slice:
         return slice(self.starts[shard], self.starts[shard + 1])
 
-    def has(self, shard: int) -> bool:
+    def has_shard(self, shard: int) -> bool:
         return self.starts[shard] < self.starts[shard + 1]
 
 
-def route_of(fids: U64, shard_map: U16, shards: int) -> Route:
+def route_fids(fids: U64, shard_map: U16, shards: int) -> Route:
     order = np.empty(len(fids), dtype=np.int64)
     grouped = np.empty(len(fids), dtype=np.uint64)
     starts = np.zeros(shards + 2, dtype=np.int64)
@@ -59,35 +59,39 @@ def route_of(fids: U64, shard_map: U16, shards: int) -> Route:
 
 
 @dataclass(frozen=True, slots=True)
-class _PullOfAll:
+class _MultiShardPull:
     """An in-flight pull from several shards. result() restores the requested order of the rows."""
 
     routes: Mapping[str, Route]
-    parts: Sequence[tuple[int, PendingCall[Pulled]]]
+    parts: Sequence[tuple[int, PendingCall[PulledWeights]]]
     joined: Callable[[dict[str, F32]], dict[str, F32]]
 
-    def result(self) -> Pulled:
+    def result(self) -> PulledWeights:
         rows: dict[str, F32] = {}
         dense: dict[str, F32] = {}
-        collected = _collected([part for _, part in self.parts])
+        collected = _collect_results([part for _, part in self.parts])
         for (number, _), pulled in zip(self.parts, collected, strict=True):
             for table, found in pulled.rows.items():
                 route = self.routes[table]
                 if table not in rows:
                     rows[table] = np.empty((len(route.fids), found.shape[1]), dtype=np.float32)
                 whole = f"V{found.itemsize * found.shape[1]}"  # a row copies faster as one element
-                rows[table].view(whole).put(route.order[route.of(number)], found.view(whole))
+                rows[table].view(whole).put(
+                    route.order[route.shard_slice(number)], found.view(whole)
+                )
             dense |= pulled.dense
         versions = tuple(version for pulled in collected for version in pulled.versions)
-        return Pulled({table: rows[table] for table in self.routes}, self.joined(dense), versions)
+        return PulledWeights(
+            {table: rows[table] for table in self.routes}, self.joined(dense), versions
+        )
 
 
 @dataclass(frozen=True, slots=True)
-class _PushToAll:
+class _MultiShardPush:
     parts: Sequence[PendingCall[PushReceipt]]
 
     def result(self) -> PushReceipt:
-        receipts = _collected(self.parts)
+        receipts = _collect_results(self.parts)
         return PushReceipt(
             applied=any(receipt.applied for receipt in receipts),
             rows_created=sum(receipt.rows_created for receipt in receipts),
@@ -104,8 +108,8 @@ class RoutingClient(ShardHandle):
 
     def __init__(self, shards: Sequence[ShardHandle]) -> None:
         self.shards = tuple(shards)
-        self._bundling = [shard for shard in shards if isinstance(shard, BundlingShard)]
-        self._map = even_shard_map(len(self.shards))
+        self._bundling_shards = [shard for shard in shards if isinstance(shard, BundlingShard)]
+        self._shard_map = even_shard_map(len(self.shards))
         self._dense_owners: dict[str, int] = {}
         # The variables that the shards hold in slices; None until a pull has returned dense variables.
         self._sliced: frozenset[str] | None = None
@@ -119,22 +123,22 @@ class RoutingClient(ShardHandle):
         """
         return self.begin_push(push).result()
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[PulledWeights]:
         """Start a pull, with one request to each shard that holds any of the requested data."""
         if len(self.shards) == 1:
             return self.shards[0].begin_pull(fids, dense=dense)
-        routes = {table: self._route(wanted) for table, wanted in fids.items()}
+        routes = {table: self._route_fids(wanted) for table, wanted in fids.items()}
         parts = []
         for number, shard in enumerate(self.shards):
             part = {
-                table: route.fids[route.of(number)]
+                table: route.fids[route.shard_slice(number)]
                 for table, route in routes.items()
                 # With no fids, query the first shard to get the table's width.
-                if dense or route.has(number) or (number == 0 and len(route.fids) == 0)
+                if dense or route.has_shard(number) or (number == 0 and len(route.fids) == 0)
             }
             if part or dense:
                 parts.append((number, shard.begin_pull(part, dense=dense)))
-        return _PullOfAll(routes, parts, self._joined)
+        return _MultiShardPull(routes, parts, self._join_dense_slices)
 
     def begin_push(self, push: Push) -> PendingCall[PushReceipt]:
         """Start a push. If it is rejected, the caller must also discard any pushes that it sent later."""
@@ -144,7 +148,7 @@ class RoutingClient(ShardHandle):
             _check_rows(table, gradients)
         check_push(push.rows, push.dense)
         parts = zip(self.shards, self.split(push), strict=True)
-        return _PushToAll([shard.begin_push(part) for shard, part in parts])
+        return _MultiShardPush([shard.begin_push(part) for shard, part in parts])
 
     def split(self, push: Push) -> list[Push]:
         """Return each shard's part of a push."""
@@ -153,19 +157,19 @@ class RoutingClient(ShardHandle):
         of_batch = push.spans, push.event_ts_us, push.ingest_us, push.generation
         # dataclasses.replace() is several times slower, and this runs thousands of times per second.
         return [
-            Push(*of_batch, rows[at], dense[at], _origin_at(push.origin, at), state[at])
+            Push(*of_batch, rows[at], dense[at], _origin_for_shard(push.origin, at), state[at])
             for at in range(len(self.shards))
         ]
 
     @contextmanager
-    def bundled(self) -> Iterator[None]:
+    def coalesce_requests(self) -> Iterator[None]:
         """Let a push share its round trips with the next pull. Collect its result outside this context."""
-        for shard in self._bundling:
-            shard.hold()
+        for shard in self._bundling_shards:
+            shard.start_buffering()
         try:
             yield
         finally:
-            for shard in self._bundling:
+            for shard in self._bundling_shards:
                 shard.flush()
 
     def fence(self, owners: Mapping[str, int]) -> None:
@@ -179,7 +183,7 @@ class RoutingClient(ShardHandle):
 
     def positions(self) -> Positions:
         """Return the offset at which each partition resumes, which is its lowest offset on any shard."""
-        return oldest(self.all_positions())
+        return min_positions(self.all_positions())
 
     def all_positions(self) -> tuple[Positions, ...]:
         """Return the stream offsets of every shard, in shard order. A missing partition has offset 0.
@@ -190,10 +194,10 @@ class RoutingClient(ShardHandle):
         partitions = sorted({partition for positions in reached for partition in positions})
         return tuple({name: positions.get(name, 0) for name in partitions} for positions in reached)
 
-    def _joined(self, held: dict[str, F32]) -> dict[str, F32]:
+    def _join_dense_slices(self, held: dict[str, F32]) -> dict[str, F32]:
         if self._sliced is None and held:
             self._sliced = frozenset(
-                piece.name for piece in map(slice_of, held) if piece is not None
+                piece.name for piece in map(parse_slice_key, held) if piece is not None
             )
         return join_weights(held) if self._sliced else held
 
@@ -207,32 +211,32 @@ class RoutingClient(ShardHandle):
                 flat = grad.reshape(-1)
                 for number, own in enumerate(split):
                     piece = Slice(name, grad.shape, number, len(split))
-                    own[piece.key] = flat[piece.elements]
+                    own[piece.key] = flat[piece.flat_range]
             else:
-                split[self._owner(name)][name] = grad
+                split[self._dense_owner_shard(name)][name] = grad
         return split
 
-    def _owner(self, name: str) -> int:
+    def _dense_owner_shard(self, name: str) -> int:
         if name not in self._dense_owners:
-            self._dense_owners[name] = dense_owner(name.removesuffix(WITH_STATE), self._map)
+            self._dense_owners[name] = dense_owner(name.removesuffix(WITH_STATE), self._shard_map)
         return self._dense_owners[name]
 
-    def _route(self, fids: U64) -> Route:
+    def _route_fids(self, fids: U64) -> Route:
         if fids.dtype != np.uint64 or fids.ndim != 1:
             raise ShapeError(f"feature IDs must be uint64[n], not {fids.dtype}{list(fids.shape)}")
-        return route_of(fids, self._map, len(self.shards))
+        return route_fids(fids, self._shard_map, len(self.shards))
 
     def _split_rows(self, rows: Mapping[str, RowGradients]) -> list[dict[str, RowGradients]]:
         split: list[dict[str, RowGradients]] = [{} for _ in self.shards]
         for table, gradients in rows.items():
-            route = self._route(gradients.fids)
+            route = self._route_fids(gradients.fids)
             grads = gradients.grads.take(route.order, axis=0)
             counts = gradients.counts[route.order]
             projections = gradients.projections
             projections = None if projections is None else projections[route.order]
             for number, part in enumerate(split):
-                if route.has(number):
-                    at = route.of(number)
+                if route.has_shard(number):
+                    at = route.shard_slice(number)
                     own = None if projections is None else projections[at]
                     part[table] = RowGradients(route.fids[at], grads[at], counts[at], own)
         return split
@@ -241,20 +245,22 @@ class RoutingClient(ShardHandle):
         split: list[dict[str, StateUpdate]] = [{} for _ in self.shards]
         for table, update in state.items():
             update.check(table)
-            route = self._route(update.fids)
+            route = self._route_fids(update.fids)
             rows = update.rows.take(route.order, axis=0)
             for number, part in enumerate(split):
-                if route.has(number):
-                    part[table] = StateUpdate(route.fids[route.of(number)], rows[route.of(number)])
+                if route.has_shard(number):
+                    part[table] = StateUpdate(
+                        route.fids[route.shard_slice(number)], rows[route.shard_slice(number)]
+                    )
         return split
 
 
-def _origin_at(origin: Origin | None, shard: int) -> Origin | None:
+def _origin_for_shard(origin: Origin | None, shard: int) -> Origin | None:
     """Narrow `origin`, the weight versions that gradients were computed from, to a single shard."""
     return origin and Origin(origin.versions[shard : shard + 1], origin.weight, origin.fields)
 
 
-def _collected(parts: Sequence[PendingCall[T]]) -> list[T]:
+def _collect_results(parts: Sequence[PendingCall[T]]) -> list[T]:
     """Wait for all shard requests, then return their results in order or raise the first error."""
     results = []
     first: PsError | None = None

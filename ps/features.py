@@ -36,19 +36,21 @@ class FeatureDescription:
     in_use: bool = True
 
     @property
-    def rows(self) -> str | None:
+    def reset_name(self) -> str | None:
         """The name TABLE.SLOT by which the feature's rows can be reset, or None if it has no rows."""
         return None if self.slot is None else f"{self.table}.{self.slot}"
 
     def is_reset(self, reset: Collection[str]) -> bool:
         """Return whether `reset` names this feature, its slot or its table."""
-        return any(name in reset for name in (self.name, self.rows, self.table) if name is not None)
+        return any(
+            name in reset for name in (self.name, self.reset_name, self.table) if name is not None
+        )
 
 
 Features = tuple[FeatureDescription, ...]
 
 
-def named_settings(features: Features | None, table: str, slot: int, settings: str) -> str:
+def prefix_feature_names(features: Features | None, table: str, slot: int, settings: str) -> str:
     """Prefix a description of a slot's settings with the names of the features in that slot."""
     names = [
         feature.name if feature.in_use else f"{feature.name} (no longer in the job)"
@@ -58,7 +60,7 @@ def named_settings(features: Features | None, table: str, slot: int, settings: s
     return f"{', '.join(names)}: {settings}" if names else settings
 
 
-def slot_of(features: Features | None, name: str, table: str | None = None) -> tuple[int, str]:
+def resolve_slot(features: Features | None, name: str, table: str | None = None) -> tuple[int, str]:
     """Return a feature's slot and table, searching only `table` if given. Raises SpecError if none."""
     found = {feature.name: feature for feature in features or () if table in (None, feature.table)}
     known = ", ".join(feature.name for feature in found.values() if feature.slot is not None)
@@ -73,11 +75,11 @@ def slot_of(features: Features | None, name: str, table: str | None = None) -> t
     return feature.slot, feature.table
 
 
-def fid_of(
+def resolve_fid(
     features: Features | None, name: str, fid: int, table: str | None = None
 ) -> tuple[int, str]:
     """Rewrite a feature ID to use the named feature's slot. Return the ID and its table, or raise SpecError."""
-    slot, table = slot_of(features, name, table)
+    slot, table = resolve_slot(features, name, table)
     return slot << _SLOT_BITS | fid & (1 << _SLOT_BITS) - 1, table
 
 
@@ -88,16 +90,20 @@ def renamed_features(stored: Features, job: Features) -> dict[str, str]:
     """
     names = {feature.name for feature in job if feature.in_use}
     known = {feature.name for feature in stored}
-    gone = [feature for feature in stored if feature.rows is not None and feature.name not in names]
+    gone = [
+        feature
+        for feature in stored
+        if feature.reset_name is not None and feature.name not in names
+    ]
     found: dict[str, str] = {}
     for feature in job:
         if not feature.in_use or feature.name in known:
             continue
         for before in gone:
             if (
-                before.rows == feature.rows
+                before.reset_name == feature.reset_name
                 and before.name not in found.values()
-                and not _changes(before, feature, {})
+                and not _describe_difference(before, feature, {})
             ):
                 found[feature.name] = before.name
                 break
@@ -112,11 +118,11 @@ def feature_differences(
     before = {feature.name: feature for feature in stored}
     names = {feature.name for feature in job if feature.in_use}
     owners = {
-        feature.rows: feature
+        feature.reset_name: feature
         for feature in stored
-        if feature.rows is not None and feature.name not in names
+        if feature.reset_name is not None and feature.name not in names
     }
-    shared = {feature.rows for feature in stored if feature.name in names}
+    shared = {feature.reset_name for feature in stored if feature.name in names}
     found: dict[str, str] = {}
     changed: set[str] = set()
     # Check crosses last, because a cross has changed if any of its members has.
@@ -126,13 +132,13 @@ def feature_differences(
         known = before.get(renamed.get(feature.name, feature.name))
         how = ""
         if known is not None:
-            how = _changes(known, feature, renamed)
+            how = _describe_difference(known, feature, renamed)
             members = [name for name in feature.members if name in changed]
             if not how and members:
                 how = f"is a {feature.kind} of {', '.join(members)}, which changed"
-        elif feature.rows in owners and feature.rows not in shared:
-            how = f"has slot {feature.slot}, which holds the embeddings of {owners[feature.rows].name}"
-            known = owners[feature.rows]
+        elif feature.reset_name in owners and feature.reset_name not in shared:
+            how = f"has slot {feature.slot}, which holds the embeddings of {owners[feature.reset_name].name}"
+            known = owners[feature.reset_name]
         if not how:
             continue
         changed.add(feature.name)
@@ -164,19 +170,21 @@ def describe_changes(
     new = [feature for feature in added if feature.name not in before or feature.is_reset(reset)]
     back = [feature for feature in added if feature not in new]
     if new:
-        lines.append(f"features added: {_listed(new)}; the other features keep their weights")
+        lines.append(
+            f"features added: {_format_features(new)}; the other features keep their weights"
+        )
     if back:
-        lines.append(f"features restored: {_listed(back)}, with their earlier embeddings")
+        lines.append(f"features restored: {_format_features(back)}, with their earlier embeddings")
     for name, old in renamed.items():
         lines.append(f"feature renamed: {old} is now {name}, and keeps its embeddings")
     names = {feature.name for feature in job if feature.in_use} | set(renamed.values())
     gone = [feature for feature in stored if feature.in_use and feature.name not in names]
     if gone:
-        used = {None, *(feature.rows for feature in job if feature.in_use)}
+        used = {None, *(feature.reset_name for feature in job if feature.in_use)}
         rows = [
-            feature.rows or ""
+            feature.reset_name or ""
             for feature in gone
-            if feature.rows not in used and not feature.is_reset(reset)
+            if feature.reset_name not in used and not feature.is_reset(reset)
         ]
         kept_rows = (
             f"; their embeddings are kept until you drop them (--reset {' --reset '.join(rows)})"
@@ -197,14 +205,14 @@ def reserved_features(stored: Features, job: Features, reset: Collection[str] = 
     )
 
 
-def _listed(features: Sequence[FeatureDescription]) -> str:
+def _format_features(features: Sequence[FeatureDescription]) -> str:
     return ", ".join(
         feature.name if feature.slot is None else f"{feature.name} (slot {feature.slot})"
         for feature in features
     )
 
 
-def _changes(
+def _describe_difference(
     stored: FeatureDescription, job: FeatureDescription, renamed: Mapping[str, str]
 ) -> str:
     """Describe how a feature differs between the checkpoint store and the job, or return "" if it does not."""

@@ -91,7 +91,7 @@ class AppendLatest(MergeRule):
     def merge(self, rows: F32, updates: F32) -> F32:
         from trilith.ps.kernels.sequences import merge_sequences
 
-        merge_sequences(words_of(rows), words_of(np.ascontiguousarray(updates)), rows.shape[1])
+        merge_sequences(as_uint32(rows), as_uint32(np.ascontiguousarray(updates)), rows.shape[1])
         return rows
 
 
@@ -110,6 +110,6 @@ class KeepLatest(MergeRule):
         return np.where(is_later[:, None], updates, rows)
 
 
-def words_of(rows: F32) -> U32:
+def as_uint32(rows: F32) -> U32:
     """Return a flat uint32 view of C-contiguous rows, as kernels take them."""
     return rows.reshape(-1).view(np.uint32)

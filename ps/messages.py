@@ -44,14 +44,14 @@ class StateUpdate(NamedTuple):
     """Rows to merge into a state table. fids: uint64[n], unique. rows: float32[n, width].
 
     For a table with an EntryRule, `rows` holds entries, and `fids` may repeat. For an embedding table, see
-    keeping().
+    for_renewal().
     """
 
     fids: U64
     rows: F32
 
     @classmethod
-    def keeping(cls, fids: U64) -> StateUpdate:
+    def for_renewal(cls, fids: U64) -> StateUpdate:
         """Return the update of an embedding table that creates these rows or renews their TTL, and trains none."""
         return cls(fids, np.empty((len(fids), 0), np.float32))
 
@@ -99,7 +99,7 @@ class Push:
 
 
 @dataclass(slots=True)
-class Pulled:
+class PulledWeights:
     """The weights that a worker read (pulled) from the shards. The caller owns the arrays.
 
     rows: float32[n, width] by table, in request order.

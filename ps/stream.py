@@ -40,17 +40,17 @@ Stage = Literal["history", "live"]
 _STAGED = re.compile(r"(history|live)@([0-9]+)/")
 
 
-def title_of(partition: str) -> str:
+def display_name(partition: str) -> str:
     """Return a partition's display name, such as "monday.csv" for "monday.csv@0123456789ab"."""
     return _FINGERPRINT.sub("", _STAGED.sub(r"\1/", partition, count=1))
 
 
-def titles_of(partitions: Iterable[str]) -> dict[str, str]:
+def display_names(partitions: Iterable[str]) -> dict[str, str]:
     """Return the display name of each partition of a stream.
 
     An event log's further partitions are named after their subfolders, so "1" is shown as "examples/1".
     """
-    titles = {name: title_of(name) for name in partitions}
+    titles = {name: display_name(name) for name in partitions}
     parts = {name: title.rpartition("/") for name, title in titles.items() if has_fingerprint(name)}
     first = {stage: titles[name] for name, (stage, _, own) in parts.items() if not own.isdecimal()}
     return titles | {
@@ -70,7 +70,7 @@ def staged_name(stage: Stage, until_us: int, partition: str) -> str:
     return f"{stage}@{until_us}/{partition}"
 
 
-def stage_of(partition: str) -> tuple[Stage, int, str] | None:
+def split_stage(partition: str) -> tuple[Stage, int, str] | None:
     """Split a partition name into ("history" or "live", end time of history, plain name), or return None."""
     found = _STAGED.match(partition)
     return (
@@ -80,7 +80,7 @@ def stage_of(partition: str) -> tuple[Stage, int, str] | None:
     )
 
 
-def stage_at(positions: Mapping[str, int]) -> Stage | None:
+def current_stage(positions: Mapping[str, int]) -> Stage | None:
     """Return "history" or "live" for the data that these offsets refer to, or None without stages."""
     if _STAGED.match(next(iter(positions), "")) is None:
         return None
@@ -91,7 +91,7 @@ def stage_at(positions: Mapping[str, int]) -> Stage | None:
 Spans = tuple[Span, ...]
 
 
-def oldest(positions: Iterable[Mapping[str, int]]) -> Positions:
+def min_positions(positions: Iterable[Mapping[str, int]]) -> Positions:
     """Return each stream partition's lowest offset in several offset maps. A missing one counts as 0."""
     known = list(positions)
     names = sorted({partition for positions in known for partition in positions})

@@ -41,7 +41,7 @@ _STYLE = """
 """
 
 
-def is_run(command: str) -> bool:
+def is_tested_command(command: str) -> bool:
     """Return whether the tests run this command wherever a page shows it: it uses an example job and ends by itself."""
     words = command.split()
     return (
@@ -73,7 +73,7 @@ def with_labels(page: str, tested_until: int = 0) -> str:
         typed = re.findall(r"^ *\$ (.*)", text, re.MULTILINE)
         if not typed and language not in ("sh", "console"):
             return block[0]
-        tested = typed and (block.start() < tested_until or all(map(is_run, typed)))
+        tested = typed and (block.start() < tested_until or all(map(is_tested_command, typed)))
         label = "run by the tests" if tested else "example"
         return f'{indent}```{language or "console"} title="{label}"\n{text}{indent}```'
 
@@ -126,7 +126,7 @@ def stage(folder: Path) -> None:
             if not target.exists():
                 return link[0]  # MkDocs reports the broken link
             if target.suffix == ".png":
-                shutil.copy(target, _made(folder / target.relative_to(ROOT)))
+                shutil.copy(target, _ensure_parent(folder / target.relative_to(ROOT)))
                 return link[0]
             waiting.append(target)
             ending = "/README.md" if target.is_dir() else "" if target.suffix == ".md" else ".md"
@@ -134,7 +134,7 @@ def stage(folder: Path) -> None:
 
         is_file = not page.exists() and page.name != "README.md"
         linked = text if is_file else _LINK.sub(followed, text)
-        _made(folder / page.relative_to(ROOT)).write_text(linked, "utf-8")
+        _ensure_parent(folder / page.relative_to(ROOT)).write_text(linked, "utf-8")
     entries = "".join(
         f"::: {getattr(trilith, name).__module__}.{name}\n    options:\n      heading: trilith.{name}\n\n"
         for name in trilith.__all__
@@ -149,7 +149,7 @@ def stage(folder: Path) -> None:
     (folder / "site.css").write_text(_STYLE, "utf-8")
 
 
-def _made(path: Path) -> Path:
+def _ensure_parent(path: Path) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
     return path
 

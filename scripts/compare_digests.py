@@ -66,7 +66,7 @@ class Outcome:
         return f"not equal: {', '.join(self.differs)}" if self.differs else "equal"
 
 
-def chosen(found: Iterable[Case], only: Sequence[str]) -> list[Case]:
+def select_cases(found: Iterable[Case], only: Sequence[str]) -> list[Case]:
     """Those named (all, if none is), and those that they must end as. Raises SystemExit."""
     by_name = {case.name: case for case in found}
     unknown = [name for name in only if name not in by_name]
@@ -107,10 +107,12 @@ def compare(case: Case, trees: Sequence[Tree], done: Mapping[str, Outcome]) -> O
 
 def differences(first: End, other: End) -> list[str]:
     """Return the names of the values that differ. `other` may have more metrics than `first`."""
-    return [name for name in {**first, **other} if not _is_kept(first.get(name), other.get(name))]
+    return [
+        name for name in {**first, **other} if not _is_preserved(first.get(name), other.get(name))
+    ]
 
 
-def _is_kept(before: object, after: object) -> bool:
+def _is_preserved(before: object, after: object) -> bool:
     if isinstance(before, list) and isinstance(after, list) and len(before) == len(after):
         # Only the entries of a list, such as windows, may gain members. A new group or reason is a change.
         return all(
@@ -156,7 +158,7 @@ def main() -> int:
     try:
         with tree_of(options.against, options.checkout) as before:
             trees = (before, this_tree())
-            for case in chosen(cases(before), options.only):
+            for case in select_cases(cases(before), options.only):
                 outcome = outcomes[case.name] = compare(case, trees, outcomes)
                 print(f"{case.name}: {outcome.verdict}", flush=True)
                 if outcome.error:

@@ -113,7 +113,7 @@ SYNTHETIC = {
 }
 
 
-def _short(
+def _short_jobs(
     name: str,
     model: str,
     sections: str,
@@ -131,22 +131,22 @@ def _short(
 
 # These jobs cover the stages before and after the model, with the default optimizers.
 STAGED = {
-    **_short("stacked-fm", FM, STATISTICS),
-    **_short("stacked-deepfm", DEEPFM, STATISTICS),
-    **_short("stacked-dcn", DCN, STATISTICS, grains=("batch",)),
-    **_short("slates", DEEPFM, STATISTICS, has_slates=True),
-    **_short("calibrated", LOGISTIC, CALIBRATION),
-    **_short("weighted", FM, STATISTICS + CALIBRATION + WEIGHTED),
-    **_short("delayed-fm", FM, STATISTICS + DELAY),
-    **_short("delayed-deepfm", DEEPFM, STATISTICS + CALIBRATION + SAMPLED + DELAY),
-    **_short("regression", DEEPFM, REGRESSION),
-    **_short("labels", DEEPFM, LABELS, grains=("batch",)),
-    **_short("labels-statistics", DEEPFM, LABELS + STATISTICS, grains=("batch",)),
+    **_short_jobs("stacked-fm", FM, STATISTICS),
+    **_short_jobs("stacked-deepfm", DEEPFM, STATISTICS),
+    **_short_jobs("stacked-dcn", DCN, STATISTICS, grains=("batch",)),
+    **_short_jobs("slates", DEEPFM, STATISTICS, has_slates=True),
+    **_short_jobs("calibrated", LOGISTIC, CALIBRATION),
+    **_short_jobs("weighted", FM, STATISTICS + CALIBRATION + WEIGHTED),
+    **_short_jobs("delayed-fm", FM, STATISTICS + DELAY),
+    **_short_jobs("delayed-deepfm", DEEPFM, STATISTICS + CALIBRATION + SAMPLED + DELAY),
+    **_short_jobs("regression", DEEPFM, REGRESSION),
+    **_short_jobs("labels", DEEPFM, LABELS, grains=("batch",)),
+    **_short_jobs("labels-statistics", DEEPFM, LABELS + STATISTICS, grains=("batch",)),
 }
 # Each of these jobs trains on top of a DeepFM that has the same sections.
 OVER_BASE = {
-    **_short("base", FM, SAMPLED),
-    **_short("base-statistics", FM, STATISTICS),
+    **_short_jobs("base", FM, SAMPLED),
+    **_short_jobs("base-statistics", FM, STATISTICS),
 }
 
 
@@ -175,16 +175,16 @@ def cases(before: Tree) -> list[Case]:
     )
     return [
         *(
-            Case(f"examples/{file.name}", partial(_example, file=file), None, _lacks(file))
+            Case(f"examples/{file.name}", partial(_example, file=file), None, _skip_reason(file))
             for file in files
         ),
         *(Case(name, partial(_synthetic, job=job)) for name, job in (SYNTHETIC | STAGED).items()),
         *(
-            Case(name, partial(_over_base, job=job, first=before))
+            Case(name, partial(_run_on_base_model, job=job, first=before))
             for name, job in OVER_BASE.items()
         ),
-        Case("resumed", _resumed, "undisturbed"),
-        Case("resumed-from-before", partial(_resumed, first=before), "undisturbed"),
+        Case("resumed", _run_resumed, "undisturbed"),
+        Case("resumed-from-before", partial(_run_resumed, first=before), "undisturbed"),
         Case("reshard", _reshard, "undisturbed-3-shards"),
         Case("failover-store", partial(_failover, source="store"), "undisturbed"),
         Case("failover-standby", partial(_failover, source="standby"), "undisturbed"),
@@ -240,7 +240,9 @@ class StoredJob:
                 return
 
     def _ended(self, metrics: Mapping[str, Any]) -> End:
-        return ended(metrics) | {"positions": self._tree.checkpoints(self.store)[-1]["positions"]}
+        return compared_metrics(metrics) | {
+            "positions": self._tree.checkpoints(self.store)[-1]["positions"]
+        }
 
 
 class Running:
@@ -262,12 +264,12 @@ class Running:
         return self._tree.ps_admin(self._address, *arguments)
 
 
-def ended(metrics: Mapping[str, Any]) -> End:
+def compared_metrics(metrics: Mapping[str, Any]) -> End:
     """Select the metrics that are compared."""
     return {name: metrics[name] for name in COMPARED}
 
 
-def _lacks(example: Path) -> str:
+def _skip_reason(example: Path) -> str:
     """Return the reason why an example cannot run here, or an empty string."""
     text = example.read_text(encoding="utf-8")
     needs = re.search(rf"\$\{{{DATA_VARIABLE}\b[^}}]*\}}/(\S+)", text)
@@ -287,15 +289,17 @@ def _example(tree: Tree, folder: Path, *, file: Path) -> End:
     options = ["--digest", "--max-examples", str(EXAMPLE_POSITIONS)]
     if re.search(r"^store:", text, re.MULTILINE):
         options += ["--store", str(folder / "store")]
-    return ended(tree.train(job, *options)[1])
+    return compared_metrics(tree.train(job, *options)[1])
 
 
 def _synthetic(tree: Tree, folder: Path, *, job: Synthetic) -> End:
     """Run a whole synthetic job without a store."""
-    return ended(tree.train(tree.write_job(folder / "job.yaml", job.text()), "--digest")[1])
+    return compared_metrics(
+        tree.train(tree.write_job(folder / "job.yaml", job.text()), "--digest")[1]
+    )
 
 
-def _over_base(tree: Tree, folder: Path, *, job: Synthetic, first: Tree) -> End:
+def _run_on_base_model(tree: Tree, folder: Path, *, job: Synthetic, first: Tree) -> End:
     """Run a job on top of a base model that the tree `first` has trained."""
     base = f'base: {{job: "{_base_folder(first, job.sections).name}/stored.yaml"}}\n'
     return _synthetic(tree, folder, job=replace(job, sections=job.sections + base))
@@ -311,7 +315,7 @@ def _base_folder(tree: Tree, sections: str) -> TemporaryDirectory[str]:
     return folder
 
 
-def _resumed(tree: Tree, folder: Path, *, first: Tree | None = None) -> End:
+def _run_resumed(tree: Tree, folder: Path, *, first: Tree | None = None) -> End:
     """Stop a job in mid-stream and resume it. The tree `first`, if given, runs the first part."""
     StoredJob(first or tree, folder, SLOW).train("--max-examples", str(STOP_POSITIONS))
     return StoredJob(tree, folder, SLOW).train()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from trilith.job import job_schema
 from trilith.job.schema.compatibility_table import IGNORED, LIMITED, REJECTED, TRAITS, USES
-from trilith.job.schema.reference import reference
+from trilith.job.schema.reference import build_reference
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -149,7 +149,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="check the pages without writing them")
     pages = {
-        PAGE: page(reference(job_schema())),
+        PAGE: page(build_reference(job_schema())),
         PAGE.with_name("compatibility.md"): compatibility_page(),
     }
     for file, text in pages.items():

@@ -318,7 +318,7 @@ class ServingConfig:
         return {name: (host, port) for name, (host, port) in found.items() if port is not None}
 
     @property
-    def on_any_ports(self) -> Self:
+    def with_free_ports(self) -> Self:
         """A copy of these settings that uses any free ports."""
         http_port, metrics_port = (port and 0 for port in (self.http_port, self.metrics_port))
         return replace(
@@ -326,11 +326,11 @@ class ServingConfig:
         )
 
     @property
-    def servers(self) -> tuple[Self, ...]:
+    def replica_configs(self) -> tuple[Self, ...]:
         """The settings of each replica, on consecutive ports."""
-        return tuple(map(self.server, range(self.replicas)))
+        return tuple(map(self.for_replica, range(self.replicas)))
 
-    def server(self, number: int) -> Self:
+    def for_replica(self, number: int) -> Self:
         """Return the settings of one replica."""
         return replace(
             self,

@@ -73,7 +73,7 @@ class DesiredReplicaState:
     other_checkpoints: Mapping[str, Cursor] = field(default_factory=dict)
 
 
-def rows_at(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:
+def addresses_by_partition(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:
     """Return the addresses of the replicas that serve each model partition, by partition number."""
     found: dict[int, list[str]] = {}
     for heartbeat in heartbeats:

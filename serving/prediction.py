@@ -44,14 +44,18 @@ class ServedFeatures(NamedTuple):
         """Return the feature values that the server filled in, as columns for the impression log."""
         size = len(self.dense)
         batch = Batch(size, self.ids, self.dense, np.zeros(size, np.int64))
-        return {n: c for enricher in self.spec.enrichers for n, c in enricher.logged(batch).items()}
+        return {
+            n: c
+            for enricher in self.spec.enrichers
+            for n, c in enricher.logged_columns(batch).items()
+        }
 
     @staticmethod
-    def selected(requests: Sequence[ServedFeatures], rows: I64) -> ServedFeatures:
+    def select_rows(requests: Sequence[ServedFeatures], rows: I64) -> ServedFeatures:
         """Return the given rows (int64[k]) of the concatenated inputs of requests to one model."""
         spec = requests[0].spec
         ids = {
-            name: FidColumn.concatenated([request.ids[name] for request in requests]).take(rows)
+            name: FidColumn.concatenate([request.ids[name] for request in requests]).take(rows)
             for enricher in spec.enrichers
             for name in enricher.id_columns
         }
@@ -128,60 +132,60 @@ class ResponseWriter:
     """
 
     def __init__(self) -> None:
-        self._last: tuple[ModelVersion, bytes] = ModelVersion(""), b""
+        self._cached_version: tuple[ModelVersion, bytes] = ModelVersion(""), b""
         self._tables: dict[str, bytes] = {}
 
     def __call__(self, prediction: Prediction, request_id: str) -> bytes:
         probabilities = prediction.probabilities.astype(_FLOATS, copy=False).tobytes()
         parts = [
             b"\x0a",
-            _varint(len(probabilities)),
+            _encode_varint(len(probabilities)),
             probabilities,
-            self._version(prediction),
+            self._encode_version(prediction),
         ]
         parts += b"\x19", _DOUBLE.pack(prediction.staleness_s)
         for table, count in prediction.unknown_fids.items():
             begin = self._tables.get(table)
             if begin is None:
-                begin = self._tables[table] = _text(b"\x0a", table) + b"\x10"
-            number = _varint(count)
-            parts += b"\x2a", _varint(len(begin) + len(number)), begin, number
+                begin = self._tables[table] = _encode_string_field(b"\x0a", table) + b"\x10"
+            number = _encode_varint(count)
+            parts += b"\x2a", _encode_varint(len(begin) + len(number)), begin, number
         if request_id:
-            parts.append(_text(b"\x22", request_id))
+            parts.append(_encode_string_field(b"\x22", request_id))
         if prediction.loss != LOGISTIC.name or prediction.heads:
-            parts.append(_rest_of(prediction))
+            parts.append(_encode_optional_fields(prediction))
         if prediction.slate is not None:
-            parts += _choices(prediction.slate)
+            parts += _encode_choices(prediction.slate)
         if prediction.deviations is not None:
             deviations = prediction.deviations.astype(_FLOATS, copy=False).tobytes()
-            parts += b"\x5a", _varint(len(deviations)), deviations
+            parts += b"\x5a", _encode_varint(len(deviations)), deviations
         return b"".join(parts)
 
-    def _version(self, prediction: Prediction) -> bytes:
+    def _encode_version(self, prediction: Prediction) -> bytes:
         version = prediction.version
-        known, written = self._last
+        known, written = self._cached_version
         if known is not version:
             written = pb.PredictResponse(
-                version=version_message(version),
+                version=encode_version(version),
                 newest_event_ts_us=version.newest_event_ts_us,
                 model=prediction.model,
             ).SerializeToString()
-            self._last = version, written
+            self._cached_version = version, written
         return written
 
 
-def _varint(number: int) -> bytes:
+def _encode_varint(number: int) -> bytes:
     if number < 0x80:
         return _ONE_BYTE[number]
-    return _ONE_BYTE[number & 0x7F | 0x80] + _varint(number >> 7)
+    return _ONE_BYTE[number & 0x7F | 0x80] + _encode_varint(number >> 7)
 
 
-def _text(tag: bytes, text: str) -> bytes:
+def _encode_string_field(tag: bytes, text: str) -> bytes:
     encoded = text.encode()
-    return tag + _varint(len(encoded)) + encoded
+    return tag + _encode_varint(len(encoded)) + encoded
 
 
-def _rest_of(prediction: Prediction) -> bytes:
+def _encode_optional_fields(prediction: Prediction) -> bytes:
     """Serialize the optional fields of a PredictResponse, which only some models set."""
     rest = pb.PredictResponse(
         loss="" if prediction.loss == LOGISTIC.name else prediction.loss,
@@ -192,18 +196,18 @@ def _rest_of(prediction: Prediction) -> bytes:
     return rest.SerializeToString()
 
 
-def _choices(slate: Slate) -> list[bytes]:
+def _encode_choices(slate: Slate) -> list[bytes]:
     rows = zip(
         slate.candidates.tolist(), slate.scores.tolist(), slate.propensities.tolist(), strict=True
     )
     parts: list[bytes] = []
     for candidate, score, propensity in rows:
-        choice = b"\x08" + _varint(candidate) + _CHOICE.pack(0x15, score, 0x1D, propensity)
+        choice = b"\x08" + _encode_varint(candidate) + _CHOICE.pack(0x15, score, 0x1D, propensity)
         parts += b"\x52", _ONE_BYTE[len(choice)], choice
     return parts
 
 
-def _slate_of(choices: Sequence[pb.Choice]) -> Slate | None:
+def _decode_slate(choices: Sequence[pb.Choice]) -> Slate | None:
     if not choices:
         return None
     choices = choices[:]  # each pass over a repeated field would create its messages again
@@ -216,12 +220,12 @@ def _slate_of(choices: Sequence[pb.Choice]) -> Slate | None:
     )
 
 
-def prediction_of(response: pb.PredictResponse) -> Prediction:
+def decode_prediction(response: pb.PredictResponse) -> Prediction:
     """Convert a protobuf PredictResponse to a Prediction. The missing ShardVersion.sealed_us is set to 0."""
     count = len(response.probabilities)
     return Prediction(
         probabilities=np.fromiter(response.probabilities, dtype=np.float32, count=count),
-        version=_version_of(response.version),
+        version=_decode_version(response.version),
         staleness_s=response.staleness_s,
         unknown_fids=dict(response.unknown_fids),
         request_id=response.request_id,
@@ -231,12 +235,12 @@ def prediction_of(response: pb.PredictResponse) -> Prediction:
             for head in response.heads
         },
         model=response.model,
-        slate=_slate_of(response.choices),
+        slate=_decode_slate(response.choices),
         deviations=np.array(response.deviations[:], np.float32) if response.deviations else None,
     )
 
 
-def explain_response_of(found: ExplainedPrediction, request_id: str) -> pb.ExplainResponse:
+def encode_explanation(found: ExplainedPrediction, request_id: str) -> pb.ExplainResponse:
     """Convert an explanation to an ExplainResponse."""
     return pb.ExplainResponse(
         probability=found.probability,
@@ -251,14 +255,14 @@ def explain_response_of(found: ExplainedPrediction, request_id: str) -> pb.Expla
             )
             for contribution in found.explanation.contributions
         ],
-        version=version_message(found.version),
+        version=encode_version(found.version),
         staleness_s=found.staleness_s,
         newest_event_ts_us=found.version.newest_event_ts_us,
         request_id=request_id,
     )
 
 
-def explained_of(response: pb.ExplainResponse) -> ExplainedPrediction:
+def decode_explanation(response: pb.ExplainResponse) -> ExplainedPrediction:
     """Convert an ExplainResponse to an ExplainedPrediction. ShardVersion.sealed_us is set to 0."""
     return ExplainedPrediction(
         probability=response.probability,
@@ -270,7 +274,7 @@ def explained_of(response: pb.ExplainResponse) -> ExplainedPrediction:
                 for contribution in response.contributions
             ),
         ),
-        version=_version_of(response.version),
+        version=_decode_version(response.version),
         staleness_s=response.staleness_s,
         unknown_fids={
             contribution.feature: contribution.unknown_fids
@@ -279,7 +283,7 @@ def explained_of(response: pb.ExplainResponse) -> ExplainedPrediction:
     )
 
 
-def _version_of(message: pb.ModelVersion) -> ModelVersion:
+def _decode_version(message: pb.ModelVersion) -> ModelVersion:
     return ModelVersion(
         model=message.model,
         shards=tuple(
@@ -289,7 +293,7 @@ def _version_of(message: pb.ModelVersion) -> ModelVersion:
     )
 
 
-def version_message(version: ModelVersion) -> pb.ModelVersion:
+def encode_version(version: ModelVersion) -> pb.ModelVersion:
     return pb.ModelVersion(
         model=version.model,
         shards=[

@@ -19,13 +19,13 @@ from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.follower import replica_status
 from trilith.serving.replica.replication import LeaderReplication
 from trilith.serving.replica.row_store import shared_stores
-from trilith.serving.replica.served_blocks import replica_of, served_selection
-from trilith.serving.server.model_set import ModelSet, status_of
+from trilith.serving.replica.served_blocks import build_replica, served_selection
+from trilith.serving.server.model_set import ModelSet, model_status
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.serving.server.served_models import ModelsReport
 from trilith.serving.server.server import PredictServer
 from trilith.serving.sharded.part_exchange import PartExchange
-from trilith.serving.starting import http_url, server_of, start_server, start_with_port_fallback
+from trilith.serving.starting import create_server, http_url, start_server, start_with_port_fallback
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -96,7 +96,7 @@ class ReplicaProcess:
         """
         first = specs(shards)
         buckets = None if part is None else part.buckets
-        self.replica = replica_of(
+        self.replica = build_replica(
             first,
             clock,
             make_model=make_model,
@@ -137,61 +137,69 @@ class ReplicaProcess:
             for location in (store, checkpoints)
         )
         self.replication = LeaderReplication(
-            self.replica, specs, connect, stored, kept, self.nudge, served_selection(first, buckets)
+            self.replica,
+            specs,
+            connect,
+            stored,
+            kept,
+            self.request_heartbeat,
+            served_selection(first, buckets),
         )
         self.server: AnyServer | None = None
         # None if the server has only one model, as with several serving processes.
         self._models: ModelSet | SoleProcessServer | None = None
-        self._wanted: ServedModels | None = None
+        self._desired_models: ServedModels | None = None
         self._is_listening = self._is_withdrawn = False
-        self._opening = threading.Lock()
+        self._open_lock = threading.Lock()
         # The reason why the server failed to start, if it did.
         self._fault: str | None = None
         self.is_behind = False
-        self._is_reached = True
+        self._is_coordinator_up = True
         self._changed = threading.Condition()
         self._due = False
         self._stopping = False
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="replica-beat", daemon=True)
+        self._thread = threading.Thread(
+            target=self._heartbeat_loop, name="replica-beat", daemon=True
+        )
 
     @property
     def address(self) -> str:
         """The host:port at which clients can reach the server, or "" before it listens."""
         if self.server is None or not self._is_listening:
             return ""
-        return join_host_port(self._reached_as(self._config.host), self.server.port)
+        return join_host_port(self._advertised_host(self._config.host), self.server.port)
 
     @property
     def http_url(self) -> str:
         """The URL at which clients can reach the HTTP API, or "" if there is none."""
         if self.server is None:
             return ""
-        return http_url(self.server, self._reached_as(self._config.http_host))
+        return http_url(self.server, self._advertised_host(self._config.http_host))
 
     @property
-    def awaits_live(self) -> bool:
+    def is_loading_live(self) -> bool:
         """Whether the server is still loading another job's model that is to become its main model."""
-        return self._models is not None and self._models.awaits_live
+        return self._models is not None and self._models.is_loading_live
 
     @property
-    def is_answering(self) -> bool:
+    def is_serving(self) -> bool:
         """Whether the replica is listening, has loaded its model and is not shutting down."""
         return self._is_listening and self.replica.ready and not self._is_withdrawn
 
     @property
-    def in_child(self) -> bool:
+    def uses_child_processes(self) -> bool:
         """Whether child processes answer the requests, rather than threads of this process."""
         return self.server is not None and not isinstance(self.server, PredictServer)
 
     @property
-    def stop_s(self) -> float:
+    def max_stop_s(self) -> float:
         """The longest time that stop() can take."""
         return self._notice_s + self._config.grace_s + _STOP_S
 
     def start(self) -> None:
         """Start serving, sending heartbeats and fetching model updates. Raises ServerStartError."""
-        server: AnyServer | None = self._child_server()
+        server: AnyServer | None = self._start_child_server()
         if server is None:
             start = start_with_port_fallback if self._any_port else start_server
             server = start(self._predictor, self._clock, self._config, self._impressions)
@@ -202,19 +210,19 @@ class ReplicaProcess:
                 server.stop(0)
                 raise
         self._is_listening = True
-        self._begin(server)
+        self._start_serving(server)
 
     def start_without_listening(self) -> None:
         """Start heartbeats and replication, but accept no connections until listen() is called."""
-        self._begin(
-            self._child_server()
-            or server_of(self._predictor, self._clock, self._config, self._impressions)
+        self._start_serving(
+            self._start_child_server()
+            or create_server(self._predictor, self._clock, self._config, self._impressions)
         )
 
     def start_when_ready(self) -> None:
         """Start the replica, and accept connections once its model is loaded. Heartbeats report errors."""
         self.start_without_listening()
-        thread = threading.Thread(target=self._listen_ready, name="replica-open", daemon=True)
+        thread = threading.Thread(target=self._listen_when_ready, name="replica-open", daemon=True)
         self.replica.when_ready(thread.start)
 
     def listen(self) -> None:
@@ -223,12 +231,12 @@ class ReplicaProcess:
         Raises ServerStartError, or the errors of Predictor.predict().
         """
         if isinstance(self.server, PredictServer | SoleProcessServer):
-            self.server.get_ready()
-        with self._opening:
+            self.server.warm_up()
+        with self._open_lock:
             if self.server is not None and not self._is_listening and not self._is_withdrawn:
                 self.server.start()
                 self._is_listening = True
-        self.nudge()
+        self.request_heartbeat()
 
     def wait_serving(self, timeout_s: float) -> None:
         """Wait until a model that the replica has loaded has also reached its serving process, if it has one."""
@@ -240,14 +248,14 @@ class ReplicaProcess:
         self.is_behind = True
         self.replication.stop()
 
-    def withdraw(self) -> None:
+    def mark_not_ready(self) -> None:
         """Report NOT_SERVING to health checks, but keep serving."""
-        with self._opening:
+        with self._open_lock:
             self._is_withdrawn = True
         if self._exchange is not None:
-            self._exchange.withdraw()
+            self._exchange.mark_not_ready()
         if self.server is not None:
-            self.server.withdraw()
+            self.server.mark_not_ready()
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait until the replica has shut down. Return False on timeout."""
@@ -259,8 +267,8 @@ class ReplicaProcess:
             self._stopping = True
             self._changed.notify_all()
         if not self._thread.is_alive() and not self._ended.is_set():
-            self._end()
-        return self._ended.wait(self.stop_s)
+            self._shut_down()
+        return self._ended.wait(self.max_stop_s)
 
     def hello(self) -> ReplicaHeartbeat:
         # Omit heartbeat failures, since they are over once the coordinator reads this.
@@ -272,7 +280,7 @@ class ReplicaProcess:
         if isinstance(server, SoleProcessServer):
             status = replace(
                 status,
-                ready=status.ready and bool(server.serving),
+                ready=status.ready and bool(server.serving_count),
                 last_error=status.last_error or server.fault,
                 serving_pid=next(iter(server.pids), None),
             )
@@ -283,28 +291,28 @@ class ReplicaProcess:
             process=self.process,
             node=self._node,
             fingerprint=self._fingerprint,
-            shards=self.replica.shards,
+            shards=self.replica.shard_count,
             status=status,
             part=None if exchange is None else exchange.part,
             rows_address="" if exchange is None else exchange.address,
             http_url=self.http_url,
-            models=models or ModelsReport(models=(status_of(self._predictor, 0),)),
+            models=models or ModelsReport(models=(model_status(self._predictor, 0),)),
             counts=ReplicaCounts(
-                RequestCounts() if self.server is None else self.server.requests(),
+                RequestCounts() if self.server is None else self.server.request_counts(),
                 self.replica.blocks_applied,
                 self.replica.staleness_by_shard(),
             ),
         )
 
-    def _reached_as(self, host: str) -> str:
+    def _advertised_host(self, host: str) -> str:
         return self._node_ip if host in _ANY_ADDRESS and self._node_ip is not None else host
 
-    def _child_server(self) -> SoleProcessServer | None:
+    def _start_child_server(self) -> SoleProcessServer | None:
         """Start the child process that serves, or return None if this replica has none."""
         if not self._config.in_child:
             return None
         server = SoleProcessServer(
-            self._predictor, self._clock, self._config, self._impressions, self.nudge
+            self._predictor, self._clock, self._config, self._impressions, self.request_heartbeat
         )
         try:
             server.launch()
@@ -315,20 +323,20 @@ class ReplicaProcess:
             return None
         return server
 
-    def _begin(self, server: AnyServer) -> None:
+    def _start_serving(self, server: AnyServer) -> None:
         self.server = server
-        if isinstance(server, PredictServer) and shared_stores(self.replica.stores):
+        if isinstance(server, PredictServer) and shared_stores(self.replica.store_factories):
             logger.warning("serving from threads, because %s", self._config.why_in_threads)
         if self._exchange is not None:
             self._exchange.start()
         if isinstance(server, PredictServer):
-            self._models = ModelSet(self._predictor, server, self._clock, self.nudge)
+            self._models = ModelSet(self._predictor, server, self._clock, self.request_heartbeat)
         elif isinstance(server, SoleProcessServer):
             self._models = server
-        self.replica.when_ready(self.nudge)
+        self.replica.when_ready(self.request_heartbeat)
         self._thread.start()
 
-    def _listen_ready(self) -> None:
+    def _listen_when_ready(self) -> None:
         server = self.server
         try:
             self.listen()
@@ -340,61 +348,61 @@ class ReplicaProcess:
             if server is not None:
                 server.stop(0)  # it may have bound some of its ports
 
-    def _run(self) -> None:
+    def _heartbeat_loop(self) -> None:
         while not self._stopping:
-            desired = None if self.is_behind else self._beat()
+            desired = None if self.is_behind else self._send_heartbeat()
             if desired is not None:
                 if desired.stop:
                     break
-                self._obey(desired)
+                self._apply_desired_state(desired)
             with self._changed:
                 self._changed.wait_for(lambda: self._stopping or self._due, self._beat_s)
                 self._due = False
-        self._end()
+        self._shut_down()
 
-    def _obey(self, desired: DesiredReplicaState) -> None:
-        models, wanted = self._models, desired.models or self._wanted
+    def _apply_desired_state(self, desired: DesiredReplicaState) -> None:
+        models, wanted = self._models, desired.models or self._desired_models
         held = None if desired.publishing else desired.other_checkpoints
         if models is not None and wanted is not None and (desired.models or wanted.held != held):
-            self._wanted = replace(wanted, held=held)
-            models.turn_to(self._wanted)
+            self._desired_models = replace(wanted, held=held)
+            models.set_desired_models(self._desired_models)
         # After a restart, do not serve the job's own model while the promoted live model is loading.
-        if self.replica.ready or not self.awaits_live:
-            self.replication.turn_to(
+        if self.replica.ready or not self.is_loading_live:
+            self.replication.set_routing_table(
                 desired.routing_table,
                 publishing=desired.publishing,
                 checkpoint=desired.checkpoint,
             )
         if self._exchange is not None:
-            self._exchange.turn_to(desired.rows_at, publishing=desired.publishing)
+            self._exchange.set_peers(desired.rows_at, publishing=desired.publishing)
 
-    def _beat(self) -> DesiredReplicaState | None:
+    def _send_heartbeat(self) -> DesiredReplicaState | None:
         """Send a heartbeat, and return the coordinator's instructions, or None if the call fails."""
         try:
             desired = self._coordination.replica_heartbeat(self.hello())
         except JobBusyError as error:
-            if self._is_reached:
+            if self._is_coordinator_up:
                 logger.warning(
                     "cannot reach the coordinator; keeping the last desired state: %s", error
                 )
-            self._is_reached = False
+            self._is_coordinator_up = False
         except Exception:
             # Keep serving, whatever is wrong with the coordinator.
             logger.exception("the heartbeat to the coordinator failed; will retry")
-            self._is_reached = False
+            self._is_coordinator_up = False
         else:
-            self._is_reached = True
+            self._is_coordinator_up = True
             return desired
         return None
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         """Shut down gracefully:
 
         1. report NOT_SERVING so that clients move to other replicas, while still serving
         2. reject new requests, and finish those in flight within the grace period
         3. stop replication
         """
-        self.withdraw()  # 1
+        self.mark_not_ready()  # 1
         if self.server is not None:
             if self.replica.ready:
                 threading.Event().wait(self._notice_s)
@@ -406,7 +414,7 @@ class ReplicaProcess:
             self._models.stop()
         self._ended.set()
 
-    def nudge(self) -> None:
+    def request_heartbeat(self) -> None:
         """Send a heartbeat now, to fetch the coordinator's latest instructions. Thread-safe."""
         with self._changed:
             self._due = True

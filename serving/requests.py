@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.canonical import as_string
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, FeatureValueError
 
@@ -66,10 +66,10 @@ def columnar_request(
     request = pb.PredictRequest()
     add_shared, add_own = request.packed.context.add, request.packed.candidates.add
     for name, value in context.items():
-        if value is not None and not _fill(add_shared(name=name), type(value), (value,)):
+        if value is not None and not _fill_column(add_shared(name=name), type(value), (value,)):
             return None
     for (name, kind), values in columns:
-        if not _fill(add_own(name=name), kind, values):
+        if not _fill_column(add_own(name=name), kind, values):
             return None
     return request
 
@@ -86,8 +86,10 @@ def named_request(
             "candidates must be a list of mappings; wrap a single candidate in a list"
         )
     return pb.PredictRequest(
-        context=_values(context, None),
-        candidates=[pb.Candidate(features=_values(c, i)) for i, c in enumerate(candidates)],
+        context=_encode_features(context, None),
+        candidates=[
+            pb.Candidate(features=_encode_features(c, i)) for i, c in enumerate(candidates)
+        ],
     )
 
 
@@ -102,14 +104,16 @@ def packed_request(
     return pb.PredictRequest(
         packed=pb.PackedFeatures(
             context=[
-                _column(name, [value]) for name, value in context.items() if value is not None
+                _encode_column(name, [value])
+                for name, value in context.items()
+                if value is not None
             ],
-            candidates=[_column(name, values) for name, values in candidates.items()],
+            candidates=[_encode_column(name, values) for name, values in candidates.items()],
         )
     )
 
 
-def _fill(column: pb.Column, kind: type, values: Sequence[Any]) -> bool:
+def _fill_column(column: pb.Column, kind: type, values: Sequence[Any]) -> bool:
     """Fill a protobuf column with values of one scalar type. Return False if the types are incompatible."""
     if kind in TRUSTED_TYPES:
         repeated: Any = column.ints if kind is int else column.strings
@@ -126,9 +130,11 @@ def _fill(column: pb.Column, kind: type, values: Sequence[Any]) -> bool:
     return True
 
 
-def _values(features: Mapping[str, FeatureValue], candidate: int | None) -> dict[str, pb.Value]:
+def _encode_features(
+    features: Mapping[str, FeatureValue], candidate: int | None
+) -> dict[str, pb.Value]:
     return {
-        name: _value(name, value, candidate)
+        name: _encode_value(name, value, candidate)
         for name, value in features.items()
         if not _is_absent(value)
     }
@@ -139,7 +145,7 @@ def _is_absent(value: FeatureValue) -> bool:
     return value is None or (isinstance(value, list | tuple | np.ndarray) and len(value) == 0)
 
 
-def _value(name: str, value: Any, candidate: int | None) -> pb.Value:
+def _encode_value(name: str, value: Any, candidate: int | None) -> pb.Value:
     """Convert one example's feature value to a message."""
     field = _FIELDS.get(type(value))
     if field is not None:
@@ -147,26 +153,26 @@ def _value(name: str, value: Any, candidate: int | None) -> pb.Value:
             return pb.Value(**{field: value})
         except ValueError:  # an oversized integer or invalid UTF-8, handled below
             pass
-    with _naming(name, candidate):
+    with _feature_error_context(name, candidate):
         if isinstance(value, list | tuple | np.ndarray):
             several = pb.Value()
-            kind, plain = _plain(_items(value))
+            kind, plain = _infer_value_type(_to_python_list(value))
             getattr(several, _PLURALS[kind]).values.extend(plain)
             return several
-        kind, (scalar,) = _plain([value])
+        kind, (scalar,) = _infer_value_type([value])
         return pb.Value(**{kind: scalar})
 
 
-def _column(name: str, values: FeatureColumn) -> pb.Column:
+def _encode_column(name: str, values: FeatureColumn) -> pb.Column:
     """Convert one feature's values for all examples to a packed column."""
     lengths: list[int] = []
-    flat = _items(values)
+    flat = _to_python_list(values)
     if not _SEVERAL.isdisjoint(map(type, flat)):
-        lists = [_listed(value) for value in flat]
+        lists = [_as_sequence(value) for value in flat]
         lengths = [len(several) for several in lists]
         flat = [value for several in lists for value in several]
-    with _naming(name, None):
-        kind, plain = _plain(flat)
+    with _feature_error_context(name, None):
+        kind, plain = _infer_value_type(flat)
         column = pb.Column(name=name, lengths=lengths)
         arm = getattr(column, _PLURALS[kind])
         arm.SetInParent()  # sent even if no example has a value
@@ -174,7 +180,7 @@ def _column(name: str, values: FeatureColumn) -> pb.Column:
         return column
 
 
-def _items(values: Any) -> list[Any]:
+def _to_python_list(values: Any) -> list[Any]:
     """Convert a sequence or array to a list of Python values."""
     if not isinstance(values, np.ndarray):
         return list(values)
@@ -184,15 +190,15 @@ def _items(values: Any) -> list[Any]:
     return items
 
 
-def _listed(value: Any) -> Sequence[Any]:
+def _as_sequence(value: Any) -> Sequence[Any]:
     """Return one example's values as a sequence, which is empty for None."""
     if value is None:
         return ()
-    return _items(value) if isinstance(value, list | tuple | np.ndarray) else (value,)
+    return _to_python_list(value) if isinstance(value, list | tuple | np.ndarray) else (value,)
 
 
 @contextmanager
-def _naming(feature: str, candidate: int | None) -> Iterator[None]:
+def _feature_error_context(feature: str, candidate: int | None) -> Iterator[None]:
     """Re-raise conversion errors as FeatureValueError, naming the feature and candidate."""
     try:
         yield
@@ -204,7 +210,7 @@ def _naming(feature: str, candidate: int | None) -> Iterator[None]:
         ) from error
 
 
-def _plain(values: list[Any]) -> tuple[str, list[Any]]:
+def _infer_value_type(values: list[Any]) -> tuple[str, list[Any]]:
     """Choose a protobuf value type for a list of values, and return its name and the converted values.
 
     Mixed and unsupported types are sent as canonical strings, which mean the same to the server. Raises
@@ -221,4 +227,4 @@ def _plain(values: list[Any]) -> tuple[str, list[Any]]:
         return "int", values
     if types == {int, float} and all(type(v) is float or v in _EXACT for v in values):
         return "number", values
-    return "string", [text_of(value) or "" for value in values]
+    return "string", [as_string(value) or "" for value in values]

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def server_of(
+def create_server(
     predictor: Predictor,
     clock: Clock,
     config: ServingConfig,
@@ -39,7 +39,7 @@ def start_server(
     impressions: ImpressionSink | None = None,
 ) -> AnyServer:
     """Create and start a server on its configured address. Raises ServerStartError."""
-    server = server_of(predictor, clock, config, impressions)
+    server = create_server(predictor, clock, config, impressions)
     try:
         server.start()
     except BaseException:
@@ -70,4 +70,4 @@ def start_with_port_fallback(
         if not any(port for _, port in config.ports.values()):
             raise
         logger.warning("%s; using a free port instead", error)
-        return start_server(predictor, clock, config.on_any_ports, impressions)
+        return start_server(predictor, clock, config.with_free_ports, impressions)

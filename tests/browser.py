@@ -45,7 +45,7 @@ def browser() -> Iterator[Browser]:
 
 
 @contextmanager
-def opened(browser: Browser, url: str, look: Look = "light") -> Iterator[Page]:
+def open_page(browser: Browser, url: str, look: Look = "light") -> Iterator[Page]:
     """A page at a URL. When the block ends, its console must be empty and nothing may have come from elsewhere."""
     is_phone = look == "phone"
     context = browser.new_context(
@@ -74,7 +74,7 @@ def opened(browser: Browser, url: str, look: Look = "light") -> Iterator[Page]:
         context.close()
 
 
-def photograph(page: Page, name: str) -> None:
+def take_screenshot(page: Page, name: str) -> None:
     """The whole page as SCREENSHOTS/name.png, for people to look at."""
     SCREENSHOTS.mkdir(parents=True, exist_ok=True)
     width = page.viewport_size["width"] if page.viewport_size else 1280
@@ -88,7 +88,7 @@ def photograph(page: Page, name: str) -> None:
     page.screenshot(path=SCREENSHOTS / f"{name}.png")
 
 
-def ink(page: Page) -> list[float]:
+def chart_coverage(page: Page) -> list[float]:
     """Of each chart, the share of its area that something is drawn on."""
     found: list[float] = page.evaluate(
         """() => [...document.querySelectorAll("canvas")].map((canvas) => {

@@ -18,7 +18,7 @@ def compile_for_shards() -> None:
     from trilith.ps.server.warmup import warm_up
 
     warm_up(specs_for(1)[0])
-    shard_of(0).learn_examples(Log(0, 8, ragged=False, weighted=False).examples(0, 8))
+    shard_of(0).train_examples(Log(0, 8, ragged=False, weighted=False).examples(0, 8))
 
 
 def compile_for_jobs() -> None:
@@ -26,7 +26,7 @@ def compile_for_jobs() -> None:
     from tests.e2e.jobs import job_text
     from tests.e2e.plans import Job, plan_of
     from trilith.job import parse_job
-    from trilith.job.planner import resolve
+    from trilith.job.planner import resolve_plan
     from trilith.job.warmup import warm_up
 
     store = Path("never-written")
@@ -34,7 +34,7 @@ def compile_for_jobs() -> None:
     for kind in ("fm", "logistic", "deepfm", "counting"):
         warm_up(plan_of(Job(kind, store=store)))
     counting = parse_job(job_text(statistics={"of": ["user", "item"], "mean": ["user_age"]}))
-    warm_up(resolve(counting), duty="worker")
+    warm_up(resolve_plan(counting), duty="worker")
 
 
 def main() -> None:

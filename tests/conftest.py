@@ -12,10 +12,10 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.home import use_temporary_home
-from tests.ports import rejecting
+from tests.ports import refusing_address
 from tests.ray_cluster import cluster, end_jobs, shared_folder
 from tests.unit_tier import guarded, is_unit_test
-from tests.unsynced import sync_nothing
+from tests.unsynced import disable_fsync
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -46,10 +46,10 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 # Tests reach what they start themselves: no client of an object store asks the cloud's metadata service for credentials, and one
 # that was given no server finds nobody.
 os.environ.update(AWS_EC2_METADATA_DISABLED="true", NO_GCE_CHECK="true")
-os.environ["AWS_ENDPOINT_URL"] = f"http://{rejecting()}"
+os.environ["AWS_ENDPOINT_URL"] = f"http://{refusing_address()}"
 
 use_temporary_home()
-sync_nothing()
+disable_fsync()
 
 # Tests that want a report say where.
 os.environ["TRILITH_NO_REPORT"] = "1"
@@ -113,17 +113,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         key=lambda item: (not item.get_closest_marker("ray"), long.isdisjoint(item.path.parts))
     )
     if not ALL:
-        config.hook.pytest_deselected(items=[item for item in items if _is_more(item)])
-        items[:] = [item for item in items if not _is_more(item)]
+        config.hook.pytest_deselected(items=[item for item in items if _has_more_marker(item)])
+        items[:] = [item for item in items if not _has_more_marker(item)]
         for test in {getattr(item.obj, "__func__", item.obj) for item in items}:
-            _draw_a_share(test)
+            _reduce_max_examples(test)
 
 
-def _is_more(item: pytest.Item) -> bool:
+def _has_more_marker(item: pytest.Item) -> bool:
     return item.get_closest_marker("more") is not None
 
 
-def _draw_a_share(test: Any) -> None:
+def _reduce_max_examples(test: Any) -> None:
     """Have a property test draw fewer examples than it says."""
     given = getattr(test, "_hypothesis_internal_use_settings", None)
     if given is not None:

@@ -8,7 +8,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from tests.ports import rejecting
+from tests.ports import refusing_address
 
 
 def use_temporary_home() -> None:
@@ -27,4 +27,4 @@ def use_temporary_home() -> None:
     Path(home, "ray_bootstrap_config.yaml").write_text("{}\n")
     # Ray also reports that the statistics are off. Send that report to a closed local port.
     os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
-    os.environ["RAY_USAGE_STATS_REPORT_URL"] = f"http://{rejecting()}"
+    os.environ["RAY_USAGE_STATS_REPORT_URL"] = f"http://{refusing_address()}"

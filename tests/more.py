@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from _pytest.mark import ParameterSet
 
 
-def more(cases: Iterable[object]) -> list[ParameterSet]:
+def extra_cases(cases: Iterable[object]) -> list[ParameterSet]:
     """Values for pytest.mark.parametrize, beside those that always run; a tuple is one for each of several names."""
     return [
         pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.more)

@@ -29,20 +29,20 @@ def free_port() -> int:
 
 
 @cache
-def _held() -> socket.socket:
+def _reserve_port() -> socket.socket:
     """A port that is taken as long as this process lives, and not listened on."""
     taken = socket.socket()
     taken.bind(("127.0.0.1", 0))
     return taken
 
 
-def rejecting() -> str:
+def refusing_address() -> str:
     """An address that refuses every connection. It is this process's, so nobody else is ever met there."""
-    return f"127.0.0.1:{_held().getsockname()[1]}"
+    return f"127.0.0.1:{_reserve_port().getsockname()[1]}"
 
 
 @contextmanager
-def losing() -> Iterator[str]:
+def blackhole_address() -> Iterator[str]:
     """An address to which packets get lost, as where there is no machine: those that wait for a connection are too many."""
     with socket.socket() as server, socket.socket() as waiting:
         server.bind(("127.0.0.1", 0))

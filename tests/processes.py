@@ -30,7 +30,7 @@ class Forked:
         """main: a function of a module that can be imported; it finds the arguments in sys.argv."""
         (its_in, into), (out, its_out) = (_processes.Pipe(duplex=False) for _ in range(2))
         self._process = _processes.Process(
-            target=_be, args=(main, [*map(str, arguments)], its_in, its_out)
+            target=_run_main, args=(main, [*map(str, arguments)], its_in, its_out)
         )
         self._process.start()
         self.stdin = os.fdopen(os.dup(into.fileno()), "w")
@@ -64,7 +64,7 @@ class Forked:
         self.end(timeout_s)
 
 
-def _be(
+def _run_main(
     main: Callable[[], None], arguments: list[str], its_in: Connection, its_out: Connection
 ) -> None:
     os.dup2(its_in.fileno(), 0)

@@ -60,15 +60,15 @@ def end_jobs(cluster: Cluster) -> None:
     import ray
 
     from trilith.base.clock import SystemClock
-    from trilith.cluster.fleet.ray.connect import connected
-    from trilith.cluster.fleet.ray.ending import end_all
+    from trilith.cluster.fleet.ray.connect import connect_to_cluster
+    from trilith.cluster.fleet.ray.ending import kill_job_actors
 
     ray.shutdown()
-    with connected(cluster.address):
+    with connect_to_cluster(cluster.address):
         groups = [group["name"] for group in ray.util.placement_group_table().values()]
         names = [*ray.util.list_named_actors(), *groups]
         for job in {name.partition(".")[0] for name in names if name}:
-            end_all(job, SystemClock())
+            kill_job_actors(job, SystemClock())
 
 
 @pytest.fixture(scope="session")

@@ -13,7 +13,7 @@ import pytest
 
 from experiments.command import CLAIMS, PAGE
 from experiments.finding import as_markdown, change, gain, mean, with_tables
-from experiments.nightly import gauc, over_days
+from experiments.nightly import bootstrap_mean, gauc
 from tests.test_docs import ROOT
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def test_gauc_counts_pairs_within_slates() -> None:
 
 def test_the_bootstrap_over_days_gives_the_usual_interval() -> None:
     values = np.random.default_rng(1).normal(size=400)
-    assert over_days(values, np.ones(400)).margin == pytest.approx(
+    assert bootstrap_mean(values, np.ones(400)).margin == pytest.approx(
         1.96 * values.std() / 20, rel=0.1
     )
 

@@ -27,10 +27,10 @@ from tests.e2e.jobs import job_text
 from trilith.base import PACKAGE_ROOT, system
 from trilith.base.errors import SpecError, TableFullError
 from trilith.base.machine import address_space_limit
-from trilith.base.process_channel import Parcel, _opened
+from trilith.base.process_channel import SharedPayload, _load_payload
 from trilith.cli.app import app
 from trilith.ps.optimizers import Sgd
-from trilith.ps.state.names import name_tables
+from trilith.ps.state.names import name_table_specs
 from trilith.ps.store.lease_record import LeaseHolder, LeaseRecord
 from trilith.ps.table import memory
 from trilith.ps.table.spec import TableSpec
@@ -55,10 +55,10 @@ def test_only_one_module_makes_calls_that_differ_between_platforms():
 def test_memory_files_work_without_os_memfd_create_or_huge_pages(monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr(mmap, "MADV_HUGEPAGE", 9_999, raising=False)  # the kernel rejects it
-    parcel = Parcel("value")
-    assert _opened(parcel.file) == "value"
+    parcel = SharedPayload("value")
+    assert _load_payload(parcel.file) == "value"
     assert not os.get_inheritable(parcel.file)
-    assert not RowMemory.shared(10, 4).arrays.words.any()
+    assert not RowMemory.create_shared(10, 4).arrays.words.any()
     assert not memory.reserve(10).any()
 
 
@@ -94,13 +94,13 @@ def test_a_full_sync_falls_back_only_if_the_file_system_lacks_it(monkeypatch, co
 
 
 def test_without_proc_a_lease_ends_with_its_process_or_its_file_lock(not_linux):
-    holder = LeaseHolder.of_this_process("job")
+    holder = LeaseHolder.for_this_process("job")
     lease = LeaseRecord(1, holder, 0, 0, 60, locked=True)
-    assert lease.is_in_force(1)
-    assert lease.is_in_force(99, lock="held")
-    assert not lease.is_in_force(1, lock="free")
-    assert not replace(lease, holder=replace(holder, pid=2**30)).is_in_force(1)
-    assert replace(lease, holder=replace(holder, boot="other")).is_in_force(1, lock="free")
+    assert lease.is_valid(1)
+    assert lease.is_valid(99, lock="held")
+    assert not lease.is_valid(1, lock="free")
+    assert not replace(lease, holder=replace(holder, pid=2**30)).is_valid(1)
+    assert replace(lease, holder=replace(holder, boot="other")).is_valid(1, lock="free")
 
 
 @pytest.mark.system
@@ -110,7 +110,7 @@ def test_several_serving_processes_are_rejected_without_memory_files(not_linux, 
     assert result.exit_code == 2
     assert "serve.processes: several serving processes need Linux" in result.output
     with pytest.raises(SpecError, match=r"serve\.processes"):
-        RowMemory.shared(10, 4)
+        RowMemory.create_shared(10, 4)
 
 
 def test_the_tightest_limit_on_address_space_applies(tmp_path, monkeypatch):
@@ -127,10 +127,10 @@ def test_the_tightest_limit_on_address_space_applies(tmp_path, monkeypatch):
 
 
 def test_address_space_limit_lowers_only_default_capacities(monkeypatch):
-    monkeypatch.setattr(memory, "table_bytes", lambda: 1 << 20)
+    monkeypatch.setattr(memory, "address_space_per_table", lambda: 1 << 20)
     assert memory.reserved_rows(SPEC) == 8_192
     assert memory.reserved_rows(replace(SPEC, capacity_rows=10**6)) == 10**6
-    assert all(memory.reserved_rows(table) <= 8_192 for table in name_tables({0: None}))
+    assert all(memory.reserved_rows(table) <= 8_192 for table in name_table_specs({0: None}))
 
 
 @pytest.mark.system
@@ -139,9 +139,9 @@ def test_a_pickled_model_continues_in_less_address_space_if_it_fits(monkeypatch)
     model = trilith.Model("logistic", label="click", features={"user": "categorical"}).fit(rows)
     saved, more = pickle.dumps(model), {**rows, "user": [f"u{2 * n}" for n in range(500)]}
     expected = model.partial_fit(more).predict(rows)
-    monkeypatch.setattr(memory, "table_bytes", lambda: 1 << 20)
+    monkeypatch.setattr(memory, "address_space_per_table", lambda: 1 << 20)
     assert (pickle.loads(saved).partial_fit(more).predict(rows) == expected).all()  # noqa: S301
-    monkeypatch.setattr(memory, "table_bytes", lambda: 20_000)
+    monkeypatch.setattr(memory, "address_space_per_table", lambda: 20_000)
     with pytest.raises(TableFullError):
         pickle.loads(saved).partial_fit(more)  # noqa: S301
 

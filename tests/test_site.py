@@ -14,7 +14,7 @@ import pytest
 
 import trilith
 from scripts import build_site
-from tests.browser import Look, browser, opened, photograph
+from tests.browser import Look, browser, open_page, take_screenshot
 from tests.test_docs import PAGES
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ def test_only_the_first_example_of_a_guide_is_marked_as_run() -> None:
 
 @pytest.mark.parametrize("look", ["light", "dark", "phone"])
 def test_pages_fit_the_screen(browser: Browser, url: str, look: Look) -> None:
-    with opened(browser, url, look) as page:
+    with open_page(browser, url, look) as page:
         for name in (
             "index",
             "docs/reference/evidence",
@@ -126,4 +126,4 @@ def test_pages_fit_the_screen(browser: Browser, url: str, look: Look) -> None:
             scheme = page.get_attribute("body", "data-md-color-scheme")
             assert scheme == ("slate" if look == "dark" else "default")
         page.goto(url)
-        photograph(page, f"site-{look}")
+        take_screenshot(page, f"site-{look}")

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from trilith.base import fingerprint
 from trilith.cli.admin.app import app as ps_admin
 from trilith.cli.app import app as trilith
-from trilith.versioning import RELEASE, build_of, running
+from trilith.versioning import RELEASE, running_build, source_tree_build
 
 pytestmark = pytest.mark.system
 
@@ -36,10 +36,10 @@ def git(folder: Path, *arguments: object, at_s: int = FIRST_S) -> str:
 
 def commit(folder: Path, at_s: int) -> Version:
     git(folder, "commit", "--quiet", "--allow-empty", "--message=more", at_s=at_s)
-    return Version(build_of(folder).version)
+    return Version(source_tree_build(folder).version)
 
 
-def stamped(tree: Path) -> str:
+def stamped_version(tree: Path) -> str:
     """What a build of that tree is told, by the tree's own file."""
     program = "import runpy; print(runpy.run_path('trilith/versioning.py')['stamp']())"
     return subprocess.check_output(
@@ -47,7 +47,7 @@ def stamped(tree: Path) -> str:
     ).strip()
 
 
-def archived(clone: Path, tree: Path) -> Path:
+def export_archive(clone: Path, tree: Path) -> Path:
     git(clone, "archive", f"--output={tree}.tar", "HEAD")
     tree.mkdir()
     subprocess.run(["tar", "-xf", f"{tree}.tar", "-C", tree], check=True)
@@ -82,14 +82,14 @@ def test_shallow_clone_archive_and_env_override_give_the_same_version(
     version = str(commit(clone, FIRST_S + 60))
     assert version == f"{RELEASE}.dev20270115080100+g{git(clone, 'rev-parse', 'HEAD')[:8]}"
     git(tmp_path, "clone", "--quiet", "--depth=1", clone.as_uri(), "shallow")
-    assert stamped(tmp_path / "shallow") == version
-    assert stamped(archived(clone, tmp_path / "archive")) == version
+    assert stamped_version(tmp_path / "shallow") == version
+    assert stamped_version(export_archive(clone, tmp_path / "archive")) == version
     monkeypatch.setenv("TRILITH_COMMIT", git(clone, "log", "-1", "--format=%H %ct"))
     shutil.rmtree(clone / ".git")
-    assert stamped(clone) == version
+    assert stamped_version(clone) == version
     monkeypatch.setenv("TRILITH_COMMIT", "main")
     with pytest.raises(ValueError, match="git log -1"):
-        build_of(clone)
+        source_tree_build(clone)
 
 
 def test_tree_without_git_uses_its_newest_source_and_ignores_an_outer_repo(clone) -> None:
@@ -98,7 +98,7 @@ def test_tree_without_git_uses_its_newest_source_and_ignores_an_outer_repo(clone
     found = []
     for at_s in (0, FIRST_S):
         os.utime(tree / "trilith/versioning.py", (at_s, at_s))
-        found.append(Version(stamped(tree)))
+        found.append(Version(stamped_version(tree)))
     assert Version("0.1.0") < found[0] < found[1]
     assert found[1].local == "unknown"
 
@@ -108,23 +108,23 @@ def test_uncommitted_changes_get_a_version_between_two_commits(clone) -> None:
     file.touch()
     for at_s in (4_000_000_000, 4_000_000_001):
         os.utime(file, (at_s, at_s))
-        found.append(Version(build_of(clone).version))
+        found.append(Version(source_tree_build(clone).version))
     found.append(commit(clone, FIRST_S + 2))
     assert found == sorted({*found})
 
 
 def test_tag_gives_the_release_version_and_later_commits_are_higher(clone, tmp_path) -> None:
     git(clone, "tag", f"v{RELEASE}")
-    assert build_of(clone) == (RELEASE, git(clone, "rev-parse", "HEAD")[:8])
-    assert stamped(archived(clone, tmp_path / "archive")) == RELEASE
+    assert source_tree_build(clone) == (RELEASE, git(clone, "rev-parse", "HEAD")[:8])
+    assert stamped_version(export_archive(clone, tmp_path / "archive")) == RELEASE
     assert commit(clone, FIRST_S + 1) > Version(RELEASE)
     git(clone, "tag", "v99.0.0")
     with pytest.raises(ValueError, match="RELEASE"):
-        build_of(clone)
+        source_tree_build(clone)
 
 
 def test_both_commands_print_the_commit() -> None:
-    version, commit = running()
+    version, commit = running_build()
     if (ROOT / ".git").exists():
         assert commit == git(ROOT, "-c", "safe.directory=*", "rev-parse", "HEAD")[:8]
     for name, app in (("trilith", trilith), ("ps-admin", ps_admin)):
@@ -136,7 +136,7 @@ def test_two_builds_of_the_same_sources_may_run_one_job(monkeypatch) -> None:
     found = set()
     for version in ("0.2.0", "0.2.0.dev20270115080100+g0123abcd", "0.2.0.dev2027+unknown"):
         monkeypatch.setattr(fingerprint, "version", lambda _, version=version: version)
-        found.add(fingerprint._version())
+        found.add(fingerprint._base_version())
     assert found == {"0.2.0"}
 
 

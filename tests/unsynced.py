@@ -8,12 +8,12 @@ from __future__ import annotations
 import os
 
 
-def sync_nothing() -> None:
+def disable_fsync() -> None:
     """In this process, and those forked from it."""
     if "TRILITH_FAULTS" not in os.environ:
         # What is no open file is refused still.
-        os.fsync = os.fdatasync = _seen
+        os.fsync = os.fdatasync = _fake_fsync
 
 
-def _seen(file: int | object) -> None:
+def _fake_fsync(file: int | object) -> None:
     os.fstat(file if isinstance(file, int) else file.fileno())  # type: ignore[attr-defined]

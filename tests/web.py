@@ -54,13 +54,13 @@ class Web:
         response = connection.getresponse()
         return Response(response.status, json.loads(response.read()), response.headers)
 
-    def unchecked(self, path: str, body: Any = None, verb: str = "", **headers) -> Response:
+    def send_unchecked(self, path: str, body: Any = None, verb: str = "", **headers) -> Response:
         with closing(self.connect()) as connection:
             return self.send(connection, path, body, verb, **headers)
 
     def ask(self, path: str, body: Any = None, **headers) -> Response:
         """The answer is as the document says, and so is a request that is answered."""
-        response = self.unchecked(path, body, **headers)
+        response = self.send_unchecked(path, body, **headers)
         name = path.partition("?")[0]
         name = "/v1/events/{stream}" if name.startswith("/v1/events/") else name
         operation = self.document["paths"][name]["get" if body is None else "post"]
@@ -75,13 +75,13 @@ class Web:
     def status(self, path: str) -> int | None:
         """None: nobody answers."""
         try:
-            return self.unchecked(path).status
+            return self.send_unchecked(path).status
         except (OSError, http.client.HTTPException):
             return None
 
     @cached_property
     def document(self) -> dict[str, Any]:
-        return self.unchecked("/openapi.json").body
+        return self.send_unchecked("/openapi.json").body
 
     def _check(self, value: Any, reported: dict[str, Any]) -> None:
         schema = reported["content"]["application/json"]["schema"]

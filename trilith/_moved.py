@@ -129,7 +129,7 @@ _SILENT = (
 )
 
 
-def new_name(name: str) -> str | None:
+def current_module_name(name: str) -> str | None:
     """Return the present name of a module that moved, or None."""
     package = name
     while package and package not in _MOVED:
@@ -137,33 +137,33 @@ def new_name(name: str) -> str | None:
     if not package or name in _KEPT:
         return None
     moved = _MOVED[package] + name.removeprefix(package)
-    return new_name(moved) or moved
+    return current_module_name(moved) or moved
 
 
 class MovedModules:
     """An import hook that resolves an old name to the same module object as the new name."""
 
     def find_spec(self, name: str, *_: object, **__: object) -> ModuleSpec | None:
-        new = new_name(name)
+        new = current_module_name(name)
         return ModuleSpec(name, self, origin=new) if new and find_spec(new) else None  # type: ignore[arg-type]
 
     def create_module(self, _: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        old, new = module.__name__, str(new_name(module.__name__))
+        old, new = module.__name__, str(current_module_name(module.__name__))
         if old not in _SILENT:
             warnings.warn(f"{old} has moved to {new}", DeprecationWarning, stacklevel=2)
         sys.modules[old] = import_module(new)
 
 
-def forward(old: str, new: str) -> Callable[[str], Any]:
+def make_forwarding_getattr(old: str, new: str) -> Callable[[str], Any]:
     """Return a module-level `__getattr__` that redirects class lookups from module `old` to module `new`."""
 
-    def attribute(name: str) -> Any:
+    def get_attribute(name: str) -> Any:
         if not name[0].isupper() or not hasattr(module := import_module(new), name):
             raise AttributeError(f"module {old!r} has no attribute {name!r}")
         warnings.warn(f"{old}.{name} has moved to {new}", DeprecationWarning, stacklevel=2)
         return getattr(module, name)
 
-    return attribute
+    return get_attribute

@@ -63,7 +63,7 @@ class _Estimator(base.Estimator):
         self.model = self.__dict__.pop("model")
 
 
-def _record(x: Mapping[Hashable, Any]) -> dict[str, Any]:
+def _to_record(x: Mapping[Hashable, Any]) -> dict[str, Any]:
     """Convert River's features, whose keys may have any type and order, to a record."""
     return {str(name): x[name] for name in sorted(x, key=str)}
 
@@ -88,11 +88,11 @@ class Classifier(_Estimator, base.Classifier):
         """Train on one example, whose label is True or False."""
         if y not in (False, True):
             raise ValueError(f"the label of a binary classifier must be True or False, not {y!r}")
-        self.model.learn_one(_record(x), bool(y))
+        self.model.learn_one(_to_record(x), bool(y))
 
     def predict_proba_one(self, x: Mapping[Hashable, Any]) -> dict[bool, float]:
         """Return the probabilities of False and True."""
-        probability = self.model.predict_one(_record(x))
+        probability = self.model.predict_one(_to_record(x))
         return {False: 1.0 - probability, True: probability}
 
 
@@ -112,8 +112,8 @@ class Regressor(_Estimator, base.Regressor):
 
     def learn_one(self, x: Mapping[Hashable, Any], y: float) -> None:
         """Train on one example."""
-        self.model.learn_one(_record(x), y)
+        self.model.learn_one(_to_record(x), y)
 
     def predict_one(self, x: Mapping[Hashable, Any]) -> float:
         """Return the predicted number."""
-        return float(self.model.predict_one(_record(x)))
+        return float(self.model.predict_one(_to_record(x)))

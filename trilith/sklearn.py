@@ -80,14 +80,14 @@ class _Estimator(BaseEstimator):
         return self
 
     def _fit(self, X: Any, y: Any, sample_weight: Any) -> Self:
-        table = self._examples(X, y, sample_weight)
+        table = self._training_table(X, y, sample_weight)
         if self.shuffle and self.time is None:
             table = table.take(check_random_state(self.random_state).permutation(len(table)))
         model = self._new_model(table).fit(table, shuffle=False)
         # Statistics and histories, which repeated rows would distort, need a time.
         if "passes" not in model.settings["train"] and not model.settings.get("event_time"):
             for _ in range(1, min(math.ceil(_MIN_EXAMPLES / len(table)), _MAX_PASSES)):
-                model._repeat(table)  # noqa: SLF001
+                model._train_another_pass(table)  # noqa: SLF001
         self.model_ = model
         return self
 
@@ -98,7 +98,7 @@ class _Estimator(BaseEstimator):
 
     def _predict(self, X: Any) -> NDArray[np.float64]:
         check_is_fitted(self)
-        values = self.model_.predict(self._table(X, reset=False)).astype(np.float64)
+        values = self.model_.predict(self._feature_table(X, reset=False)).astype(np.float64)
         for row in np.flatnonzero(np.isnan(values))[:1]:
             raise ValueError(
                 f"row {row} of X has an invalid value; the DataWarning gives the reason"
@@ -124,15 +124,15 @@ class _Estimator(BaseEstimator):
             self.kind, label=_LABEL, features=self.features, time=self.time, **keys
         )
 
-    def _examples(self, X: Any, y: Any, sample_weight: Any, classes: Any = None) -> pa.Table:
+    def _training_table(self, X: Any, y: Any, sample_weight: Any, classes: Any = None) -> pa.Table:
         """Validate training data, and return it as one table."""
         fitted = self.__sklearn_is_fitted__()
         if y is None:
             raise ValueError("training requires y to be passed, but the target y is None")
-        table = self._table(X, reset=not fitted)
+        table = self._feature_table(X, reset=not fitted)
         y = check_array(column_or_1d(y, warn=True), ensure_2d=False, dtype=None, input_name="y")
         check_consistent_length(table, y)
-        table = table.append_column(_LABEL, pa.array(self._labels(y, classes)))
+        table = table.append_column(_LABEL, pa.array(self._validate_labels(y, classes)))
         if sample_weight is None:
             if not (fitted and self._weighted):
                 return table
@@ -141,12 +141,12 @@ class _Estimator(BaseEstimator):
             raise ValueError(
                 "this model was first trained without sample_weight; pass it from the first call on"
             )
-        return table.append_column(_WEIGHT, pa.array(_weights(sample_weight, len(table))))
+        return table.append_column(_WEIGHT, pa.array(_sample_weights(sample_weight, len(table))))
 
-    def _labels(self, y: NDArray[Any], classes: Any) -> NDArray[Any]:
+    def _validate_labels(self, y: NDArray[Any], classes: Any) -> NDArray[Any]:
         raise NotImplementedError
 
-    def _table(self, X: Any, reset: bool) -> pa.Table:
+    def _feature_table(self, X: Any, reset: bool) -> pa.Table:
         """Validate the features, and return them as a table. A DataFrame keeps its dtypes."""
         if hasattr(X, "columns"):
             validate_data(self, X, reset=reset, skip_check_array=True)
@@ -163,7 +163,7 @@ class _Estimator(BaseEstimator):
         return frame.table(frame.names).rename_columns(names)
 
 
-def _weights(sample_weight: Any, rows: int) -> NDArray[np.float64]:
+def _sample_weights(sample_weight: Any, rows: int) -> NDArray[np.float64]:
     weights = check_array(
         sample_weight,
         ensure_2d=False,
@@ -215,7 +215,7 @@ class Classifier(ClassifierMixin, _Estimator):
 
     def partial_fit(self, X: Any, y: Any, classes: Any = None, sample_weight: Any = None) -> Self:
         """Continue training. The first call needs `classes` unless `y` has both."""
-        return self._partial_fit(self._examples(X, y, sample_weight, classes))
+        return self._partial_fit(self._training_table(X, y, sample_weight, classes))
 
     def predict_proba(self, X: Any) -> NDArray[np.float64]:
         """Return the probability of each class, with one column for each of `classes_`."""
@@ -227,7 +227,7 @@ class Classifier(ClassifierMixin, _Estimator):
         positive = self._predict(X) > 0.5
         return self.classes_[positive.astype(np.intp)]
 
-    def _labels(self, y: NDArray[Any], classes: Any) -> NDArray[Any]:
+    def _validate_labels(self, y: NDArray[Any], classes: Any) -> NDArray[Any]:
         check_classification_targets(y)
         if not self.__sklearn_is_fitted__():
             found = np.unique(y if classes is None else classes)
@@ -262,11 +262,11 @@ class Regressor(RegressorMixin, _Estimator):
 
     def partial_fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Continue training on more rows."""
-        return self._partial_fit(self._examples(X, y, sample_weight))
+        return self._partial_fit(self._training_table(X, y, sample_weight))
 
     def predict(self, X: Any) -> NDArray[np.float64]:
         """Return the predicted number for each row."""
         return self._predict(X)
 
-    def _labels(self, y: NDArray[Any], _classes: Any) -> NDArray[Any]:
+    def _validate_labels(self, y: NDArray[Any], _classes: Any) -> NDArray[Any]:
         return np.asarray(check_array(y, ensure_2d=False, dtype=np.float64, input_name="y"))

@@ -51,22 +51,22 @@ def stamp() -> str:
     """Return the package version for setuptools, and save it in built.json. Raises ValueError."""
     is_sdist = (_ROOT / "PKG-INFO").exists() and _STAMP.exists()
     if is_sdist:
-        return _stamped().version
-    build = build_of(_ROOT)
+        return _read_stamp().version
+    build = source_tree_build(_ROOT)
     _STAMP.write_text(json.dumps(build._asdict()), encoding="utf-8")
     return build.version
 
 
-def running() -> Build:
+def running_build() -> Build:
     """Return the version and commit of the running code, from git in a checkout or else from built.json."""
     is_checkout = (_ROOT / ".git").exists() and (_ROOT / "pyproject.toml").exists()
-    return build_of(_ROOT) if is_checkout or not _STAMP.exists() else _stamped()
+    return source_tree_build(_ROOT) if is_checkout or not _STAMP.exists() else _read_stamp()
 
 
-def build_of(root: Path) -> Build:
+def source_tree_build(root: Path) -> Build:
     """Return the version and commit of a source tree. Raises ValueError for an invalid tag or TRILITH_COMMIT."""
     given = os.environ.get(_VARIABLE, "").strip()
-    logged = None if given else _git(root, "log", "-1", f"--format={_FORMAT}")
+    logged = None if given else _run_git(root, "log", "-1", f"--format={_FORMAT}")
     found = _COMMIT.fullmatch(given or logged or _ARCHIVED.strip())
     if found is None and given:
         raise ValueError(
@@ -74,16 +74,16 @@ def build_of(root: Path) -> Build:
             f"--format='{_FORMAT}'"
         )
     if found is None:
-        return Build(f"{RELEASE}.dev{_digits(_changed_s(root))}+unknown", None)
+        return Build(f"{RELEASE}.dev{_format_timestamp(_newest_mtime_s(root))}+unknown", None)
     commit, time_s, changes = found["hash"][:8], int(found["time_s"]), ""
     if logged:
         # Rebased commits share timestamps and clocks differ, so count each commit as later than its parent.
-        times = _git(root, "log", "--first-parent", f"-{_RECENT_COMMITS}", "--format=%ct") or ""
+        times = _run_git(root, "log", "--first-parent", f"-{_RECENT_COMMITS}", "--format=%ct") or ""
         time_s = max(
             [time_s, *(int(timestamp) + since for since, timestamp in enumerate(times.split()))]
         )
-        if _git(root, "status", "--porcelain", "--", *_PACKED):
-            changes = f".changed.{_digits(_changed_s(root))}"
+        if _run_git(root, "status", "--porcelain", "--", *_PACKED):
+            changes = f".changed.{_format_timestamp(_newest_mtime_s(root))}"
     if found["tag"] and not found["since"] and not changes:
         if found["tag"] != RELEASE:
             raise ValueError(
@@ -91,14 +91,14 @@ def build_of(root: Path) -> Build:
             )
         return Build(RELEASE, commit)
     stage = "post" if found["tag"] == RELEASE else "dev"
-    return Build(f"{RELEASE}.{stage}{_digits(time_s)}+g{commit}{changes}", commit)
+    return Build(f"{RELEASE}.{stage}{_format_timestamp(time_s)}+g{commit}{changes}", commit)
 
 
-def _stamped() -> Build:
+def _read_stamp() -> Build:
     return Build(**json.loads(_STAMP.read_text(encoding="utf-8")))
 
 
-def _git(root: Path, *arguments: str) -> str | None:
+def _run_git(root: Path, *arguments: str) -> str | None:
     """Return git's output, or None if the tree is not a repository or git fails."""
     if not (root / ".git").exists():
         return None
@@ -114,11 +114,11 @@ def _git(root: Path, *arguments: str) -> str | None:
     return done.stdout.strip()
 
 
-def _changed_s(root: Path) -> float:
+def _newest_mtime_s(root: Path) -> float:
     """Return the newest source file's mtime. Unlike the current time, it is stable during a build."""
     files = (file for name in _PACKED for file in (root / name).rglob("*.py"))
     return max(file.stat().st_mtime for file in (Path(__file__), *files))
 
 
-def _digits(time_s: float) -> str:
+def _format_timestamp(time_s: float) -> str:
     return f"{datetime.fromtimestamp(time_s, UTC):%Y%m%d%H%M%S}"

@@ -7,7 +7,7 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.base.priority import run_behind_serving
+from trilith.base.priority import deprioritize_below_serving
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,7 +34,7 @@ class WorkerActor:
         self._loop = make_loop()
         self._stop = threading.Event()
         self._error: BaseException | None = None
-        self._thread = threading.Thread(target=self._work, name="worker", daemon=True)
+        self._thread = threading.Thread(target=self._run_worker_loop, name="worker", daemon=True)
 
     def hello(self) -> WorkerHello:
         error = None if self._error is None else repr(self._error)
@@ -46,7 +46,7 @@ class WorkerActor:
             self._thread.start()
 
     def nudge(self) -> None:
-        self._loop.nudge()
+        self._loop.request_heartbeat()
 
     def stay(self) -> None:
         """Block until the worker stops, and raise its error. The call fails at once if the process dies."""
@@ -62,8 +62,8 @@ class WorkerActor:
             self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
-    def _work(self) -> None:
-        run_behind_serving()
+    def _run_worker_loop(self) -> None:
+        deprioritize_below_serving()
         try:
             self._loop.run(self._stop)
         except BaseException as error:  # noqa: BLE001  saved and reported later

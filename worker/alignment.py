@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.shard.alignment import Membership
     from trilith.ps.shard.handle import AligningShard
-    from trilith.worker.learners import Learner, Outcome, Ready
+    from trilith.worker.learners import BatchOutcome, Learner, Ready
 
 # The defaults of train.max_drift and train.max_wait. In all but the largest jobs, the coordinator reassigns the partitions
 # of a silent worker within this wait, so they seldom fall behind.
@@ -38,7 +38,7 @@ class LeftBehindError(WorkerError, OperationalError):
 class Alignment:
     """Keeps one worker in step with the other workers in event time, for as long as it owns its partitions.
 
-    The reader thread calls window(), hand_over(), drain(), idle() and guarded(), and the training thread
+    The reader thread calls wait_for_window(), record_handed_over(), drain(), report_idle() and guard_late_batches(), and the training thread
     calls the rest. The callback `is_over` returns whether the worker is stopping, and marks the worker idle.
     """
 
@@ -64,7 +64,7 @@ class Alignment:
         # Records that were handed to the training thread, and those of them that the shards have acknowledged.
         self._handed_over = self._acknowledged = self._before_window = 0
 
-    def window(self, ticks: Sequence[int], fits_until: int) -> Window | None:
+    def wait_for_window(self, ticks: Sequence[int], fits_until: int) -> Window | None:
         """Wait for permission to read the next record. Return its time window, or None when stopping."""
         window = self._window
         if window is not None and ticks[0] <= window.end and self._is_recent():
@@ -76,13 +76,13 @@ class Alignment:
             return None
         self._before_window = self._handed_over
         report = Report(self._reader, "waiting", tuple(ticks), fits_until, self._is_live)
-        while (granted := self._report(report, _READER_WAIT_S)) is None:
+        while (granted := self._report_progress(report, _READER_WAIT_S)) is None:
             if self._is_over():
                 return None
         self._window, self._is_idle, self._is_at_barrier = granted, False, granted.has_barrier
         return granted
 
-    def hand_over(self, records: int) -> None:
+    def record_handed_over(self, records: int) -> None:
         """Add to the number of records that the reader thread has passed to the training thread."""
         self._handed_over += records
 
@@ -98,17 +98,17 @@ class Alignment:
     def keep_alive(self) -> None:
         """Make the other workers keep waiting for this one, which has not asked for a window yet."""
         if not self._is_recent():
-            self._report(Report(self._reader, "read"), 0.0)
+            self._report_progress(Report(self._reader, "read"), 0.0)
 
-    def idle(self) -> None:
+    def report_idle(self) -> None:
         """Let the other workers proceed, because this worker's live stream is idle."""
         self._is_live = True
         if not self._is_idle and (not self.is_strict or self.drain()):
-            self.finish()
+            self.report_finished()
 
-    def finish(self) -> None:
+    def report_finished(self) -> None:
         """Report that this worker has no more records for now, so that other workers do not wait for it."""
-        self._report(Report(self._reader, "idle"), 0.0)
+        self._report_progress(Report(self._reader, "idle"), 0.0)
         self._is_idle = True
 
     @property
@@ -116,7 +116,7 @@ class Alignment:
         """Whether this worker lags so far that the shards' state may include events later than its batches."""
         return self._window is not None and self._window.is_behind
 
-    def guarded(self, batches: Iterator[Ready]) -> Iterator[Ready]:
+    def guard_late_batches(self, batches: Iterator[Ready]) -> Iterator[Ready]:
         """Yield the batches, withholding stateful features from late batches to avoid leaking future events."""
         try:
             for ready in batches:
@@ -143,7 +143,7 @@ class Alignment:
         """
         if self._window is None or self._is_idle or (self._is_recent() and not self._is_at_barrier):
             return True
-        response = self._report(Report(self._reader, "read"), _TRAINER_WAIT_S)
+        response = self._report_progress(Report(self._reader, "read"), _TRAINER_WAIT_S)
         if response is None:
             self._is_over()
             return False
@@ -155,7 +155,7 @@ class Alignment:
     def _is_recent(self) -> bool:
         return self._clock.monotonic_s() - self._reported_s < _REPORT_EVERY_S
 
-    def _report(self, report: Report, wait_s: float) -> Window | None:
+    def _report_progress(self, report: Report, wait_s: float) -> Window | None:
         began_s = self._clock.monotonic_s()
         response = self._shard.align(replace(report, membership=self._membership), wait_s)
         self._membership, self._reported_s = None, began_s
@@ -168,35 +168,35 @@ class AlignedLearner(ForwardingLearner):
     def __init__(self, learner: Learner, alignment: Alignment) -> None:
         super().__init__(learner)
         self._alignment = alignment
-        self._held: Ready | None = None
+        self._held_batch: Ready | None = None
 
     @property
     def is_full(self) -> bool:
-        return self._held is not None or self._learner.is_full
+        return self._held_batch is not None or self._learner.is_full
 
     @property
     def has_next(self) -> bool:
-        return self._held is not None or self._learner.has_next
+        return self._held_batch is not None or self._learner.has_next
 
-    def offer(self, ready: Ready) -> None:
-        self._held = ready
-        self._release()
+    def enqueue(self, ready: Ready) -> None:
+        self._held_batch = ready
+        self._release_held_batch()
 
-    def advance(self) -> None:
+    def train_next(self) -> None:
         """Train on the next batch, or return if that batch must still wait for the other workers."""
         if not self._learner.has_next:
-            self._release()
+            self._release_held_batch()
         if self._learner.has_next:
-            self._learner.advance()
+            self._learner.train_next()
 
-    def collect(self) -> Sequence[Outcome]:
+    def collect(self) -> Sequence[BatchOutcome]:
         outcomes = self._learner.collect()
         if outcomes:
             batches = [outcome.prepared.records for outcome in outcomes]
             self._alignment.acknowledge(sum(batch.end - batch.begin for batch in batches))
         return outcomes
 
-    def _release(self) -> None:
-        if self._held is not None and self._alignment.may_push():
-            ready, self._held = self._held, None
-            self._learner.offer(ready)
+    def _release_held_batch(self) -> None:
+        if self._held_batch is not None and self._alignment.may_push():
+            ready, self._held_batch = self._held_batch, None
+            self._learner.enqueue(ready)

@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import NotLeadingError, ShardUnavailableError
 from trilith.ingest.sources.passes import LABELS, name_in_pass
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
-from trilith.ps.store.retired import expanded
-from trilith.ps.stream import oldest
+from trilith.ps.store.retired import expand_retired
+from trilith.ps.stream import min_positions
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.heads import metrics_by_label, new_metrics
-from trilith.worker.step import spans_of
+from trilith.worker.step import require_spans
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -34,13 +34,13 @@ if TYPE_CHECKING:
     from trilith.worker.frozen_model import FrozenModel
     from trilith.worker.guard.observer import StreamObserver
     from trilith.worker.heartbeat import Assignment
-    from trilith.worker.learners import Learner, Outcome
+    from trilith.worker.learners import BatchOutcome, Learner
     from trilith.worker.ledger import BatchObserver, ScoreObserver
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.quarantine import Quarantine
     from trilith.worker.state import WorkerState
     from trilith.worker.step import BatchResult
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 # Abandoned calls have their own deadline, usually 10 seconds.
 _SWEEP_S = 15.0
@@ -51,7 +51,7 @@ class AssignedStream:
 
     Metrics start at zero, and records counted before the assignment are not counted again. `event_ts_us` is
     the latest event time trained on, `batches` is the number of batches recorded, and `states` holds each
-    shard's stream offsets as read by take_up(). `reached` holds the offsets that all shards have applied.
+    shard's stream offsets as read by claim_partitions(). `reached` holds the offsets that all shards have applied.
     """
 
     def __init__(
@@ -93,27 +93,29 @@ class AssignedStream:
             observer=observer,
         )
         if observer is not None:
-            observer.begin()
+            observer.reset()
         if known is not None and assignment.continues:
             self.ledger.restore(known)
         else:
-            self.ledger.begin_at(known)
+            self.ledger.reset_to_state(known)
         self._frozen = frozen
         # Whether the current pass repeats examples without a check on held-out records.
         self.is_unchecked = False
         self._passes = [*range(passes), *([LABELS] if delays_labels else [])]
-        # Whether all shards have applied every push since take_up().
+        # Whether all shards have applied every push since claim_partitions().
         self._is_settled = False
         # By partition, the position that lagging shards must reach to catch up with the others.
         self.uneven: dict[str, int] = {}
         # Pushes with an unknown outcome, and the predictions made for them.
-        self._doubts: dict[Spans, Outcome] = {}
-        self._left_behind: Learner | None = None
+        self._uncertain_pushes: dict[Spans, BatchOutcome] = {}
+        self._abandoned_learner: Learner | None = None
         if before is not None:
-            doubts, self._left_behind = before._doubts, before._left_behind  # noqa: SLF001
+            doubts, self._abandoned_learner = before._uncertain_pushes, before._abandoned_learner  # noqa: SLF001
             # If the skip ranges changed, the same spans contain different examples.
-            names = set(self._names() if before.assignment.skips == assignment.skips else ())
-            self._doubts = {
+            names = set(
+                self._partition_names() if before.assignment.skips == assignment.skips else ()
+            )
+            self._uncertain_pushes = {
                 spans: outcome
                 for spans, outcome in doubts.items()
                 if all(span.partition in names for span in spans)
@@ -125,61 +127,65 @@ class AssignedStream:
         return self.ledger.state()
 
     @property
-    def counted(self) -> Positions:
+    def counted_positions(self) -> Positions:
         """The stream offset in each partition up to which records are already included in the metrics.
 
-        Records that all shards had applied before take_up() are treated as included.
+        Records that all shards had applied before claim_partitions() are treated as included.
         """
-        counted, all_had = dict(self.ledger.positions), oldest(self.states)
-        for name in self._names():
+        counted, all_had = dict(self.ledger.positions), min_positions(self.states)
+        for name in self._partition_names():
             if name in all_had:
                 counted[name] = max(all_had[name], counted.get(name, 0))
         return counted
 
     @property
-    def all_states(self) -> Sequence[Positions]:
+    def full_positions(self) -> Sequence[Positions]:
         """`states` with the retired offsets. Without them, a source would treat those files as never read."""
         retired = self.assignment.retired
-        return [expanded(state, retired) for state in self.states] if retired else self.states
+        return [expand_retired(state, retired) for state in self.states] if retired else self.states
 
     @property
-    def is_even(self) -> bool:
+    def are_shards_aligned(self) -> bool:
         """Whether all shards have applied the stream up to the same offsets, with no push in flight."""
         return self._is_settled and not self.uneven
 
-    def take_up(self, shards: Sequence[ShardHandle], suspects: list[int]) -> RoutingClient:
+    def claim_partitions(self, shards: Sequence[ShardHandle], suspects: list[int]) -> RoutingClient:
         """Register this worker with the shards as the partitions' owner, and read their stream offsets.
 
         Appends the numbers of unresponsive shards to `suspects`. Shard errors propagate.
         """
         self._is_settled = False
-        if self._left_behind is not None:
-            self._left_behind.sweep(_SWEEP_S)
-            self._left_behind = None
-        _fence(shards, self._names(), self.assignment.generation, suspects)  # 1
+        if self._abandoned_learner is not None:
+            self._abandoned_learner.wait_closed(_SWEEP_S)
+            self._abandoned_learner = None
+        _fence_previous_owners(
+            shards, self._partition_names(), self.assignment.generation, suspects
+        )  # 1
         client = RoutingClient(shards)
         self.states = client.all_positions()  # 2
-        newest, self.reached = self._newest(), oldest(self.states)
+        newest, self.reached = self._max_shard_positions(), min_positions(self.states)
         self.uneven = {name: at for name, at in newest.items() if at > self.reached[name]}
-        self._settle_doubts()
+        self._resolve_unacknowledged()
         self._is_settled = True
         if self._frozen is not None:
-            self._frozen.begin(shards)
+            self._frozen.reset(shards)
         return client
 
-    def names_of(self, partition: str) -> list[str]:
+    def names_per_pass(self, partition: str) -> list[str]:
         """Return a partition's name in each pass over the data."""
         return [name_in_pass(partition, number) for number in self._passes]
 
-    def account(self, outcomes: Iterable[Outcome]) -> None:
+    def record_outcomes(self, outcomes: Iterable[BatchOutcome]) -> None:
         """Add the results of trained batches to the metrics and stream offsets, in stream order."""
         for prepared, learned in outcomes:
-            spans = spans_of(prepared.batch)
-            if self._doubts:
-                first = self._doubts.pop(spans, None)
+            spans = require_spans(prepared.batch)
+            if self._uncertain_pushes:
+                first = self._uncertain_pushes.pop(spans, None)
                 # Keep the first prediction: only it was made before any training on the batch.
                 learned = learned if first is None else first.learned
-            trained = self.ledger.account(*_uncounted(prepared, learned, self.ledger.positions))
+            trained = self.ledger.record_outcome(
+                *_drop_counted(prepared, learned, self.ledger.positions)
+            )
             if self.is_unchecked:
                 metrics = self.ledger.metrics
                 for own in metrics_by_label(metrics).values() or [metrics]:
@@ -191,40 +197,42 @@ class AssignedStream:
                 if span.end >= self.uneven.get(span.partition, span.end + 1):
                     del self.uneven[span.partition]
 
-    def leave(self, learner: Learner) -> None:
+    def close_learner(self, learner: Learner) -> None:
         """Close a learner, record its completed batches, and remember the pushes that were not acknowledged."""
         settled, doubtful = learner.close()
-        self.account(settled)
+        self.record_outcomes(settled)
         for outcome in doubtful:
-            self._doubts.setdefault(spans_of(outcome.prepared.batch), outcome)
+            self._uncertain_pushes.setdefault(require_spans(outcome.prepared.batch), outcome)
         if doubtful:
             self._is_settled = False
-            self._left_behind = learner
+            self._abandoned_learner = learner
 
-    def _names(self) -> list[str]:
+    def _partition_names(self) -> list[str]:
         return [
-            name for partition in self.assignment.partitions for name in self.names_of(partition)
+            name
+            for partition in self.assignment.partitions
+            for name in self.names_per_pass(partition)
         ]
 
-    def _newest(self) -> Positions:
+    def _max_shard_positions(self) -> Positions:
         """Return the highest stream offset that any shard has reached in each owned partition."""
-        own = set(self._names())
+        own = set(self._partition_names())
         return {
             name: max(state[name] for state in self.states)
             for name in (self.states[0] if self.states else ())
             if name in own
         }
 
-    def _settle_doubts(self) -> None:
+    def _resolve_unacknowledged(self) -> None:
         """Record the unacknowledged pushes that, according to the shards' offsets, were applied after all."""
-        for spans, outcome in list(self._doubts.items()):
+        for spans, outcome in list(self._uncertain_pushes.items()):
             if all(span.end <= self.reached.get(span.partition, 0) for span in spans):
-                self.account([outcome])
+                self.record_outcomes([outcome])
 
 
-def _uncounted(
-    prepared: Prepared, learned: BatchResult, counted: Positions
-) -> tuple[Prepared, BatchResult]:
+def _drop_counted(
+    prepared: PreparedBatch, learned: BatchResult, counted: Positions
+) -> tuple[PreparedBatch, BatchResult]:
     """Remove the examples before the offsets `counted` from a batch's outcome.
 
     After a shard is restored, a live stream is batched differently, so a batch may be partly counted.
@@ -236,15 +244,15 @@ def _uncounted(
     return (
         replace(
             prepared,
-            records=prepared.records.only(rows),
-            batch=select(prepared.batch, rows),
+            records=prepared.records.select_rows(rows),
+            batch=select_rows(prepared.batch, rows),
             replayed=0,
         ),
         learned.select(rows),
     )
 
 
-def _fence(
+def _fence_previous_owners(
     shards: Sequence[ShardHandle], names: Sequence[str], generation: int, suspects: list[int]
 ) -> None:
     """Make every reachable shard reject the partitions' previous owners. Then raise if any was unreachable."""

@@ -12,7 +12,7 @@ from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.kernels.counters import TICK_S
 from trilith.ps.shard.alignment import Membership
 from trilith.ps.shard.handle import AligningShard
-from trilith.ps.stream import stage_of
+from trilith.ps.stream import split_stage
 from trilith.worker.alignment import MAX_DRIFT_S, Alignment, LeftBehindError
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.stream.reader import StreamRequest
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from trilith.worker.early_stopping import EarlyStopping
     from trilith.worker.heartbeat import Assignment
     from trilith.worker.learners import Learner, Ready
-    from trilith.worker.stages import Stages
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stages import StageTimer
+    from trilith.worker.stream.preparation import PreparedBatch
 
     # The remaining passes, each as its number and its training batches.
-    Passes = Iterator[tuple[int, Iterator[Prepared]]]
+    Passes = Iterator[tuple[int, Iterator[PreparedBatch]]]
     OpenStream = Callable[[StreamRequest], Passes]
     # land: wait for the calls in flight. drop: abandon them, because some will never return.
     Interruption = Literal["land", "drop"]
@@ -54,22 +54,22 @@ class BatchLoop:
         layout: FeatureLayout,
         open_stream: OpenStream,
         settings: WorkerSettings,
-        stages: Stages,
+        stages: StageTimer,
     ) -> None:
         self.learners = LearnerFactory(model, layout, settings, stages)
         self._open_stream = open_stream
         self._settings = settings
         self._stages = stages
         # When the stream was last idle.
-        self._quiet_s = 0.0
-        self._ahead: Prefetcher[Ready] | None = None
+        self._last_idle_s = 0.0
+        self._prefetcher: Prefetcher[Ready] | None = None
 
     def wake(self) -> None:
         """Make a loop that waits for the stream call interruption() now. Thread-safe."""
-        if (ahead := self._ahead) is not None:
+        if (ahead := self._prefetcher) is not None:
             ahead.wake()
 
-    def learn(
+    def train(
         self,
         stream: AssignedStream,
         client: RoutingClient,
@@ -83,8 +83,10 @@ class BatchLoop:
         earlier batches are trained on. Raises UnusableDataError if too many records are unusable.
         only_uneven: Train only on the records that some shards have applied and others have not.
         """
-        own, learn = stream.assignment, partial(self._learn, stream, client)
-        is_live = all((stage := stage_of(name)) and stage[0] == "live" for name in own.partitions)
+        own, learn = stream.assignment, partial(self._train_stream, stream, client)
+        is_live = all(
+            (stage := split_stage(name)) and stage[0] == "live" for name in own.partitions
+        )
         if is_live or not self._settings.stops_early:
             return learn(interruption, only_uneven=only_uneven)
         from trilith.worker.early_stopping import EarlyStopping
@@ -92,19 +94,21 @@ class BatchLoop:
         stopping = EarlyStopping(stream, client, self._settings.passes)
         stopping.catch_up()
         try:
-            if not only_uneven and not self._scan(stream, client, stopping, interruption):
+            if not only_uneven and not self._scan_first_pass(
+                stream, client, stopping, interruption
+            ):
                 return False
         except SourceError:
             return learn(interruption)  # trains on the readable records, and raises the error again
-        if only_uneven or not (until := stopping.hold_out()):
+        if only_uneven or not (until := stopping.holdout_offsets()):
             return learn(interruption, only_uneven=only_uneven)
-        is_over = partial(stopping.is_over, partial(self.learners.loss_of, client))
+        is_over = partial(stopping.should_stop, partial(self.learners.compute_loss, client))
         has_ended = learn(lambda: interruption() or ("land" if is_over() else None), until)
         if interruption() or not (is_over() or has_ended):
             return False
-        return learn(interruption, stopping.finish())
+        return learn(interruption, stopping.skip_to_end())
 
-    def _scan(
+    def _scan_first_pass(
         self,
         stream: AssignedStream,
         client: RoutingClient,
@@ -113,19 +117,19 @@ class BatchLoop:
     ) -> bool:
         """Read the rest of the first pass to find its last batches. Return False if interrupted."""
         own = stream.assignment
-        alignment = self._alignment(own, client, lambda: False)
-        request = StreamRequest(own.partitions, stream.all_states, own.skips)
+        alignment = self._build_alignment(own, client, lambda: False)
+        request = StreamRequest(own.partitions, stream.full_positions, own.skips)
         with Prefetcher(next(self._open_stream(request))[1]) as ahead, suppress(StopIteration):
             while interruption() is None:
                 if (prepared := ahead.next_within(_QUIET_S)) is not IDLE:
                     stopping.add(prepared)
-                    self._stages.moved()
+                    self._stages.record_progress()
                     if alignment is not None:
                         alignment.keep_alive()
             return False
         return True
 
-    def _learn(
+    def _train_stream(
         self,
         stream: AssignedStream,
         client: RoutingClient,
@@ -138,13 +142,13 @@ class BatchLoop:
 
         def is_over() -> bool:
             # A live stream calls this whenever it is idle.
-            self._quiet_s = self._stages.clock.monotonic_s()
+            self._last_idle_s = self._stages.clock.monotonic_s()
             return is_left.is_set()
 
-        alignment = None if only_uneven else self._alignment(own, client, is_over)
+        alignment = None if only_uneven else self._build_alignment(own, client, is_over)
         request = StreamRequest(
             own.partitions,
-            stream.all_states,
+            stream.full_positions,
             own.skips,
             only_uneven=only_uneven,
             is_over=is_over,
@@ -157,20 +161,20 @@ class BatchLoop:
             stream.is_unchecked = number > 0 and not until
             learner = self.learners.make_learner(client, own, alignment)
             try:
-                ready = self.learners.readied(batches, learner)
+                ready = self.learners.prepare_batches(batches, learner)
                 if alignment is not None:
-                    ready = alignment.guarded(ready)
+                    ready = alignment.guard_late_batches(ready)
                 with Prefetcher(ready, depth=self._settings.prefetch_batches) as ahead:
-                    self._ahead = ahead
+                    self._prefetcher = ahead
                     try:
-                        has_ended = self._follow(stream, ahead, learner, interruption)
+                        has_ended = self._train_prefetched(stream, ahead, learner, interruption)
                     finally:
-                        self._ahead = None
+                        self._prefetcher = None
                         is_left.set()  # before the prefetcher waits for its thread
             except LeftBehindError:
                 return False
             finally:
-                stream.leave(learner)
+                stream.close_learner(learner)
             if not has_ended:
                 return False  # is_left stays set, so that an abandoned thread ends when its read returns
             is_left.clear()
@@ -179,11 +183,11 @@ class BatchLoop:
         if until and own.partitions[0] in until:
             return True  # the held-out records follow
         if alignment is not None:
-            alignment.finish()
+            alignment.report_finished()
         stream.ledger.check_usable(has_ended=True)
         return True
 
-    def _alignment(
+    def _build_alignment(
         self, own: Assignment, client: RoutingClient, is_over: Callable[[], bool]
     ) -> Alignment | None:
         """Return a helper that keeps the workers in step by event time, or None if none is needed."""
@@ -192,7 +196,7 @@ class BatchLoop:
             shard, AligningShard
         ):
             return None
-        settings, stage = self._settings, stage_of(own.partitions[0])
+        settings, stage = self._settings, split_stage(own.partitions[0])
         drift_s = MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
         is_exact = settings.enrichers or self.learners.recommends or settings.waiting is not None
         membership = Membership(
@@ -205,7 +209,7 @@ class BatchLoop:
         )
         return Alignment(shard, own.generation, membership, self._stages.clock, is_over)
 
-    def _follow(
+    def _train_prefetched(
         self,
         stream: AssignedStream,
         ahead: Prefetcher[Ready],
@@ -217,36 +221,36 @@ class BatchLoop:
         while (reason := interruption()) is None:
             try:
                 wait_s = 0.0 if learner.has_next else _QUIET_S if in_flight else _IDLE_S
-                ready = None if learner.is_full else self._read(ahead, wait_s)
+                ready = None if learner.is_full else self._read_next_batch(ahead, wait_s)
             except StopIteration:
-                _finish(stream, learner)
+                _drain_learner(stream, learner)
                 return True
             except Exception:
-                _finish(stream, learner)
+                _drain_learner(stream, learner)
                 raise
             if ready is not None:
                 # Fail before training on the batch if a group-by column is missing.
-                stream.ledger.groups_of(ready.prepared.records)
-                learner.offer(ready)
+                stream.ledger.group_keys(ready.prepared.records)
+                learner.enqueue(ready)
                 in_flight += 1
                 if not learner.is_full:
                     continue
             if learner.has_next:
-                learner.advance()  # 4
+                learner.train_next()  # 4
             learned = learner.collect()
-            stream.account(learned)
+            stream.record_outcomes(learned)
             in_flight -= len(learned)
             if learned:
-                self._stages.moved()
+                self._stages.record_progress()
             elif not in_flight:
-                self._stages.moved(self._quiet_s)
+                self._stages.record_progress(self._last_idle_s)
             stream.ledger.check_usable()
         if reason == "land":
-            learner.land()
-            stream.account(learner.collect())
+            learner.flush()
+            stream.record_outcomes(learner.collect())
         return False
 
-    def _read(self, ahead: Prefetcher[Ready], wait_s: float) -> Ready | None:
+    def _read_next_batch(self, ahead: Prefetcher[Ready], wait_s: float) -> Ready | None:
         clock = self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "read"
         ready = ahead.next_within(wait_s)
@@ -254,10 +258,10 @@ class BatchLoop:
         return None if ready is IDLE else ready
 
 
-def _finish(stream: AssignedStream, learner: Learner) -> None:
+def _drain_learner(stream: AssignedStream, learner: Learner) -> None:
     """Train on all queued batches, and wait until the shards have applied their gradients."""
     while learner.has_next:
-        learner.advance()
-        stream.account(learner.collect())
-    learner.land()
-    stream.account(learner.collect())
+        learner.train_next()
+        stream.record_outcomes(learner.collect())
+    learner.flush()
+    stream.record_outcomes(learner.collect())

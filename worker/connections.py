@@ -17,50 +17,50 @@ if TYPE_CHECKING:
 
 
 class LeaderConnections:
-    """A cache of shard handles, keyed by leader. Only abandon_replaced() is thread-safe."""
+    """A cache of shard handles, keyed by leader. Only close_replaced() is thread-safe."""
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
-        self._open: dict[tuple[Leader, int], ShardHandle] = {}
-        self._changing = threading.Lock()
+        self._handles: dict[tuple[Leader, int], ShardHandle] = {}
+        self._lock = threading.Lock()
         self._is_connecting = False
 
-    def to(self, leaders: Sequence[Leader]) -> list[ShardHandle]:
+    def handles_for(self, leaders: Sequence[Leader]) -> list[ShardHandle]:
         """Return one handle per leader, in shard order, after closing the handles of former leaders."""
         wanted = [(leader, len(leaders)) for leader in leaders]
-        for gone in [key for key in self._open if key not in wanted]:
-            self._open.pop(gone).close()
+        for gone in [key for key in self._handles if key not in wanted]:
+            self._handles.pop(gone).close()
         for key in wanted:
-            if key not in self._open:
-                self._open[key] = self._connect(*key)
-        return [self._open[key] for key in wanted]
+            if key not in self._handles:
+                self._handles[key] = self._connect(*key)
+        return [self._handles[key] for key in wanted]
 
     @contextmanager
-    def connecting(self, leaders: Sequence[Leader]) -> Iterator[list[ShardHandle]]:
-        """Yield the shard handles, and let abandon_replaced() cancel calls that hang while connecting."""
-        handles = self.to(leaders)
+    def cancelable_handles(self, leaders: Sequence[Leader]) -> Iterator[list[ShardHandle]]:
+        """Yield the shard handles, and let close_replaced() cancel calls that hang while connecting."""
+        handles = self.handles_for(leaders)
         self._is_connecting = True
         try:
             yield handles
         finally:
-            with self._changing:
+            with self._lock:
                 self._is_connecting = False
 
-    def abandon_replaced(self, routing_table: RoutingTable) -> None:
+    def close_replaced(self, routing_table: RoutingTable) -> None:
         """Close pending connections to shard leaders that the new routing table has replaced. Thread-safe."""
-        with self._changing:
-            for key in list(self._open) if self._is_connecting else ():
+        with self._lock:
+            for key in list(self._handles) if self._is_connecting else ():
                 if key[0] not in routing_table.leaders:
-                    self._open.pop(key).close()
+                    self._handles.pop(key).close()
 
-    def unavailable(self) -> list[int]:
+    def unavailable_shards(self) -> list[int]:
         """Return the numbers of the remote shards whose latest call got no response."""
         return [
             leader.shard
-            for (leader, _), handle in self._open.items()
+            for (leader, _), handle in self._handles.items()
             if getattr(handle, "is_unavailable", False)
         ]
 
     def close(self) -> None:
         """Close all connections. Calls in flight fail."""
-        self.to(())
+        self.handles_for(())

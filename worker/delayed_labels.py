@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.errors import WorkerError
-from trilith.ingest.sources.passes import LABELS, pass_of
-from trilith.model.assembly.assemble import select
+from trilith.ingest.sources.passes import LABELS, pass_number
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
 from trilith.worker.served_values import ServedValues
-from trilith.worker.step import predicted
+from trilith.worker.step import predict_batch
 from trilith.worker.waiting_folder import SEGMENT_RECORDS
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.stream import Span
     from trilith.worker.stream.delayed import Arrivals
-    from trilith.worker.stream.preparation import CountedExamples, Prepared
+    from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
     from trilith.worker.waiting_folder import WaitingFolder
 
 
@@ -46,24 +46,24 @@ class DelayedLabels:
         enrichers: Sequence[Enricher],
         folder: WaitingFolder,
     ) -> None:
-        self._model, self._loss, self._folder = model, Pipeline.of(model).loss, folder
+        self._model, self._loss, self._folder = model, Pipeline.from_model(model).loss, folder
         self._client = RoutingClient(client.shards)
         self._lookups = LookupBuilder(layout.tables)
         self._values = ServedValues(folder, layout, enrichers, len(self._loss.heads))
         # For each partition of labels: the segment of its oldest waiting record, and the label offset at which that changed.
         self._oldest: dict[str, tuple[int, int]] = {}
 
-    def unserved(self, prepared: Prepared, arrivals: Arrivals) -> tuple[I64, I64]:
+    def find_unserved(self, prepared: PreparedBatch, arrivals: Arrivals) -> tuple[I64, I64]:
         """Return the stream positions of labels whose record was dropped, and of those whose values are lost."""
         usable = np.empty(0, np.int64) if prepared.seen is None else prepared.seen.places
         is_dropped, is_lost = np.zeros((2, len(arrivals.places)), np.bool_)
         is_usable = np.isin(arrivals.places, usable)
-        for span, rows in _by_partition(arrivals, labels=True):
+        for span, rows in _group_by_partition(arrivals, labels=True):
             offsets = arrivals.offsets[rows]
-            with _on_disk():
+            with _translate_disk_errors():
                 is_saved, dropped = self._values.find(span.partition, offsets)
             # Records that are shown in this batch have no values yet.
-            for shown, own in _by_partition(arrivals, labels=False):
+            for shown, own in _group_by_partition(arrivals, labels=False):
                 if span.partition.startswith(f"{shown.partition}#"):
                     is_here = (shown.begin <= offsets) & (offsets < shown.end)
                     is_served = np.isin(offsets, arrivals.offsets[own[is_usable[own]]])
@@ -71,60 +71,64 @@ class DelayedLabels:
             is_dropped[rows], is_lost[rows] = dropped, ~is_saved & ~dropped
         return arrivals.places[is_dropped & is_usable], arrivals.places[is_lost & is_usable]
 
-    def serve(self, arrivals: Arrivals, seen: CountedExamples | None, enriched: Batch) -> None:
+    def record_predictions(
+        self, arrivals: Arrivals, seen: CountedExamples | None, enriched: Batch
+    ) -> None:
         """Predict the shown examples with the current weights, and save what was served.
 
         enriched: The examples of `seen` with their stateful features.
         """
         places = np.empty(0, np.int64) if seen is None else seen.places
-        records = arrivals.rows_of(places)
+        records = arrivals.rows_at(places)
         is_shown = ~arrivals.is_labeled[records] & (True if seen is None else seen.groups >= 0)
         shown = np.flatnonzero(is_shown)
         shown = shown[np.argsort(places[shown], kind="stable")]
-        batch, records = replace(select(enriched, shown), labels=None), records[shown]
+        batch, records = replace(select_rows(enriched, shown), labels=None), records[shown]
         predictions = np.empty(0, np.float32)
         if batch.size:
-            predictions = predicted(self._model, self._client, self._lookups, batch)
+            predictions = predict_batch(self._model, self._client, self._lookups, batch)
         batch = replace(batch, served=predictions)
-        for span, rows in _by_partition(arrivals, labels=False):
+        for span, rows in _group_by_partition(arrivals, labels=False):
             own = np.flatnonzero(np.isin(records, rows))
-            with _on_disk():
-                self._values.put(span, arrivals.offsets[records[own]], select(batch, own))
+            with _translate_disk_errors():
+                self._values.put(span, arrivals.offsets[records[own]], select_rows(batch, own))
 
-    def as_served(self, prepared: Prepared, arrivals: Arrivals, batch: Batch) -> Batch:
+    def with_served_values(
+        self, prepared: PreparedBatch, arrivals: Arrivals, batch: Batch
+    ) -> Batch:
         """Return the training batch with the stateful features and predictions that were served."""
         assert batch.labels is not None  # noqa: S101  # a training batch has labels
         batch = replace(batch, served=np.full_like(batch.labels, np.nan))
-        records, items = arrivals.rows_of(prepared.records.places), prepared.records.item_indices()
-        for span, rows in _by_partition(arrivals, labels=True):
+        records, items = arrivals.rows_at(prepared.records.places), prepared.records.item_indices()
+        for span, rows in _group_by_partition(arrivals, labels=True):
             own = np.flatnonzero(np.isin(records, rows))
             offsets = arrivals.offsets[records[own]]
-            with _on_disk():
-                batch = self._values.restored(batch, own, span.partition, offsets, items[own])
-                self._release(span, int(arrivals.oldest[rows].max(initial=0)))
+            with _translate_disk_errors():
+                batch = self._values.restore_into(batch, own, span.partition, offsets, items[own])
+                self._release_segments(span, int(arrivals.oldest[rows].max(initial=0)))
         return batch
 
-    def _release(self, span: Span, oldest: int) -> None:
+    def _release_segments(self, span: Span, oldest: int) -> None:
         """Mark the segments before the source offset `oldest` as unneeded after this span of labels."""
         segment, position = self._oldest.get(span.partition, (0, 0))
         if oldest // SEGMENT_RECORDS > segment:
             if self._folder.is_temporary:
                 # There are no checkpoints, and a standby is less than a segment behind.
-                self._folder.keep({span.partition: position})
+                self._folder.retain_from({span.partition: position})
             self._folder.mark_done(span.partition, oldest, span.end)
             self._oldest[span.partition] = oldest // SEGMENT_RECORDS, span.end
 
 
-def _by_partition(arrivals: Arrivals, *, labels: bool) -> Iterator[tuple[Span, I64]]:
+def _group_by_partition(arrivals: Arrivals, *, labels: bool) -> Iterator[tuple[Span, I64]]:
     """Yield the spans of either labels or shown records, each with the indices of its rows."""
     for span in arrivals.spans:
-        if (pass_of(span.partition) == LABELS) == labels:
+        if (pass_number(span.partition) == LABELS) == labels:
             number = arrivals.partitions.index(span.partition)
             yield span, np.flatnonzero(arrivals.origins == number)
 
 
 @contextmanager
-def _on_disk() -> Iterator[None]:
+def _translate_disk_errors() -> Iterator[None]:
     try:
         yield
     except OSError as error:

@@ -20,7 +20,7 @@ _COMPARED = (str, bytes, int, float, bool, tuple)
 _ABSENT = object()
 
 
-def delta_of(old: Any, new: Any) -> Delta | None:
+def compute_delta(old: Any, new: Any) -> Delta | None:
     """Return the delta that turns `old` into `new`, or None if they are equal. Neither may be mutated afterwards.
 
     Dataclasses, dicts and lists are compared part by part, and bytes and arrays byte by byte. Any other value is sent whole.
@@ -35,16 +35,16 @@ def delta_of(old: Any, new: Any) -> Delta | None:
     if kind is list and len(old) == len(new):
         return _parts_delta(_ITEMS, dict(enumerate(old)), dict(enumerate(new)))
     if kind is bytes and len(new) >= _LEAST_BYTES:
-        return _BYTES, len(new), _compressed(old, new)
+        return _BYTES, len(new), _compress_xor(old, new)
     if kind is np.ndarray and (old.shape, old.dtype) == (new.shape, new.dtype):
         before, after = old.tobytes(), new.tobytes()
-        return None if before == after else (_ARRAY, len(after), _compressed(before, after))
+        return None if before == after else (_ARRAY, len(after), _compress_xor(before, after))
     if dataclasses.is_dataclass(new):
-        return _parts_delta(_FIELDS, _fields(old), _fields(new))
+        return _parts_delta(_FIELDS, _field_values(old), _field_values(new))
     return _VALUE, new
 
 
-def with_delta(old: Any, delta: Delta | None) -> Any:
+def apply_delta(old: Any, delta: Delta | None) -> Any:
     """Apply a delta to `old` and return the new value, which shares its unchanged parts with `old`."""
     if delta is None:
         return old
@@ -52,14 +52,18 @@ def with_delta(old: Any, delta: Delta | None) -> Any:
     if kind == _VALUE:
         return delta[1]
     if kind == _BYTES:
-        return _restored(old, *delta[1:])
+        return _decompress_xor(old, *delta[1:])
     if kind == _ARRAY:
-        return np.frombuffer(_restored(old.tobytes(), *delta[1:]), old.dtype).reshape(old.shape)
+        return np.frombuffer(_decompress_xor(old.tobytes(), *delta[1:]), old.dtype).reshape(
+            old.shape
+        )
     _, values, deltas, keys = delta
-    before = _fields(old) if kind == _FIELDS else old if kind == _KEYS else dict(enumerate(old))
+    before = (
+        _field_values(old) if kind == _FIELDS else old if kind == _KEYS else dict(enumerate(old))
+    )
     parts = {**before, **values}
     for key, part in deltas.items():
-        parts[key] = with_delta(before[key], part)
+        parts[key] = apply_delta(before[key], part)
     if kind == _FIELDS:
         return type(old)(**parts)
     if kind == _ITEMS:
@@ -78,7 +82,7 @@ def _parts_delta(
 ) -> Delta | None:
     values, deltas = {}, {}
     for key, part in new.items():
-        delta = delta_of(old.get(key, _ABSENT), part)
+        delta = compute_delta(old.get(key, _ABSENT), part)
         if delta is not None and delta[0] == _VALUE:
             values[key] = part
         elif delta is not None:
@@ -86,7 +90,7 @@ def _parts_delta(
     return (kind, values, deltas, keys) if values or deltas or keys is not None else None
 
 
-def _fields(value: Any) -> dict[str, Any]:
+def _field_values(value: Any) -> dict[str, Any]:
     return {name: getattr(value, name) for name in _field_names(value.__class__)}
 
 
@@ -95,12 +99,12 @@ def _field_names(kind: Any) -> tuple[str, ...]:
     return tuple(field.name for field in dataclasses.fields(kind))
 
 
-def _compressed(old: bytes, new: bytes) -> bytes:
+def _compress_xor(old: bytes, new: bytes) -> bytes:
     compressed: Any = _CODEC.compress(_xor(old, new), asbytes=True)
     return bytes(compressed)
 
 
-def _restored(old: bytes, length: int, compressed: bytes) -> bytes:
+def _decompress_xor(old: bytes, length: int, compressed: bytes) -> bytes:
     return _xor(old, _CODEC.decompress(compressed, length))
 
 

@@ -5,14 +5,14 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
-from trilith.ingest.sources.passes import name_in_pass, pass_of
-from trilith.model.assembly.assemble import select
+from trilith.ingest.sources.passes import name_in_pass, pass_number
+from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push
 from trilith.ps.stream import Positions, Span
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.state import PassProgress
-from trilith.worker.stream.preparation import Prepared
+from trilith.worker.stream.preparation import PreparedBatch
 
 # A job with fewer new records keeps all its passes, because the held-out loss would be too noisy.
 FEWEST_RECORDS = 500
@@ -25,59 +25,63 @@ _TOLERANCE, _PATIENCE = 0.03, 0.25
 
 
 class EarlyStopping:
-    """One worker's held-out batches and its decision to stop. Call add() for each batch, then hold_out()."""
+    """One worker's held-out batches and its decision to stop. Call add() for each batch, then holdout_offsets()."""
 
     def __init__(self, stream: AssignedStream, client: RoutingClient, passes: int) -> None:
         self._stream, self._client, self._passes = stream, client, passes
-        self._own, self._examples = stream.assignment.partitions, 0
-        self._ends = {name: stream.reached.get(name, 0) for name in self._own}
-        self._held: deque[Prepared] = deque()
+        self._own_partitions, self._examples = stream.assignment.partitions, 0
+        self._ends = {name: stream.reached.get(name, 0) for name in self._own_partitions}
+        self._held_out_batches: deque[PreparedBatch] = deque()
         self._until: Positions = {}
 
-    def add(self, prepared: Prepared) -> None:
+    def add(self, prepared: PreparedBatch) -> None:
         """Take the next batch that the first pass has not trained on. Only the last batches are kept."""
         self._ends.update((span.partition, span.end) for span in prepared.records.spans)
-        self._held.append(prepared.fresh)
-        self._examples += self._held[-1].batch.size
-        while self._examples - self._held[0].batch.size >= _MOST_HELD_EXAMPLES:
-            self._examples -= self._held.popleft().batch.size
+        self._held_out_batches.append(prepared.without_replayed)
+        self._examples += self._held_out_batches[-1].batch.size
+        while self._examples - self._held_out_batches[0].batch.size >= _MOST_HELD_EXAMPLES:
+            self._examples -= self._held_out_batches.popleft().batch.size
 
-    def hold_out(self) -> Positions:
+    def holdout_offsets(self) -> Positions:
         """Return the offsets at which the held-out records begin in each pass, or nothing if there are too few."""
-        stream, held, last = self._stream, self._held, self._passes - 1
-        records = self._left(_in_passes(self._ends, [last]))
+        stream, held, last = self._stream, self._held_out_batches, self._passes - 1
+        records = self._records_remaining(_offsets_for_passes(self._ends, [last]))
         if not records:
             return {}
-        first_pass = (at for name, at in (stream.reached | self._ends).items() if not pass_of(name))
-        now = PassProgress(sum(first_pass), self._own[0], self._passes, records)
-        saved, size = stream.ledger.passes, sum(map(_records_of, held))
+        first_pass = (
+            at for name, at in (stream.reached | self._ends).items() if not pass_number(name)
+        )
+        now = PassProgress(sum(first_pass), self._own_partitions[0], self._passes, records)
+        saved, size = stream.ledger.passes, sum(map(_record_count, held))
         if saved and (saved.stream_end, saved.partition) == (now.stream_end, now.partition):
             now = saved._replace(passes=self._passes)  # resume
-        while held and size - _records_of(held[0]) >= _HELD_SHARE * now.records:
-            size -= _records_of(held.popleft())
+        while held and size - _record_count(held[0]) >= _HELD_SHARE * now.records:
+            size -= _record_count(held.popleft())
         if size > 2 * _HELD_SHARE * now.records:
-            held[0] = _without_first(held[0], int(size - _HELD_SHARE * now.records))
-            size = sum(map(_records_of, held))
-        in_job = now.records * max(1, stream.assignment.partitions_in_job / len(self._own))
+            held[0] = _drop_first_records(held[0], int(size - _HELD_SHARE * now.records))
+            size = sum(map(_record_count, held))
+        in_job = now.records * max(
+            1, stream.assignment.partitions_in_job / len(self._own_partitions)
+        )
         if in_job < FEWEST_RECORDS or size >= now.records / 2 or not self._examples:
             size = 0
         else:
             begins = {s.partition: s.begin for batch in reversed(held) for s in batch.records.spans}
-            self._until = _in_passes(self._ends | begins, range(self._passes))
+            self._until = _offsets_for_passes(self._ends | begins, range(self._passes))
         # A saved loss is void if it is that of other records, or if a failover has undone training.
-        if size != now.held_out or now.made > self._made(now):
+        if size != now.held_out or now.made > self._passes_so_far(now):
             now = PassProgress(now.stream_end, now.partition, now.passes, now.records, size)
         stream.ledger.passes = now._replace(generation=stream.assignment.generation)
         return self._until
 
-    def is_over(self, loss_of: Callable[[Iterable[Prepared]], float]) -> bool:
+    def should_stop(self, loss_of: Callable[[Iterable[PreparedBatch]], float]) -> bool:
         """Compute the held-out loss if a check is due, and return whether the extra passes should end."""
         now = self._stream.ledger.passes
-        assert now is not None  # noqa: S101  # hold_out() has set it
-        made = self._made(now)
+        assert now is not None  # noqa: S101  # holdout_offsets() has set it
+        made = self._passes_so_far(now)
         is_due = made >= 1 and int(made * _CHECKS_PER_PASS) > int(now.made * _CHECKS_PER_PASS)
         if is_due and not now.has_stopped:
-            loss = loss_of(self._held)
+            loss = loss_of(self._held_out_batches)
             if loss < now.best_loss:
                 now = now._replace(best_loss=loss, best_at=made)
             helped = min(1, now.best_at - 1)
@@ -87,19 +91,22 @@ class EarlyStopping:
             self._stream.ledger.passes = now
         return now.has_stopped
 
-    def finish(self) -> Positions:
+    def skip_to_end(self) -> Positions:
         """Move all extra passes to the end of the stream, and return their offsets."""
-        ends = _in_passes(self._ends, range(1, self._passes))
+        ends = _offsets_for_passes(self._ends, range(1, self._passes))
         self._skip_to(ends)
         return ends
 
     def catch_up(self) -> None:
         """If only some shards have finished the extra passes, finish them on the others without training."""
         for at in self._stream.states if self._stream.uneven else ():
-            ends = {name: at.get(name_in_pass(name, self._passes - 1), 0) for name in self._own}
+            ends = {
+                name: at.get(name_in_pass(name, self._passes - 1), 0)
+                for name in self._own_partitions
+            }
             done = {name: end for name, end in ends.items() if end >= at.get(name, 0)}
             if sum(at.values()) >= FEWEST_RECORDS * (self._passes - 1):
-                self._skip_to(_in_passes(done, range(1, self._passes)))
+                self._skip_to(_offsets_for_passes(done, range(1, self._passes)))
 
     def _skip_to(self, ends: Positions) -> None:
         stream = self._stream
@@ -108,29 +115,29 @@ class EarlyStopping:
             spans = [Span(name, at.get(name, 0), end) for name, end in ends.items()]
             if ahead := tuple(span for span in spans if span.begin < span.end):
                 shard.push(Push(ahead, 0, generation=stream.assignment.generation))
-        stream.take_up(self._client.shards, [])
+        stream.claim_partitions(self._client.shards, [])
 
-    def _made(self, now: PassProgress) -> float:
+    def _passes_so_far(self, now: PassProgress) -> float:
         """Return the number of passes so far over the records that are not held out."""
-        return self._passes - self._left(self._until) / (now.records - now.held_out)
+        return self._passes - self._records_remaining(self._until) / (now.records - now.held_out)
 
-    def _left(self, ends: Positions) -> int:
+    def _records_remaining(self, ends: Positions) -> int:
         return sum(max(0, end - self._stream.reached.get(name, 0)) for name, end in ends.items())
 
 
-def _in_passes(offsets: Positions, numbers: Iterable[int]) -> Positions:
+def _offsets_for_passes(offsets: Positions, numbers: Iterable[int]) -> Positions:
     return {name_in_pass(name, number): at for number in numbers for name, at in offsets.items()}
 
 
-def _without_first(prepared: Prepared, most: int) -> Prepared:
+def _drop_first_records(prepared: PreparedBatch, most: int) -> PreparedBatch:
     """Drop up to `most` records from the start of a batch, and keep its slates whole."""
     records = prepared.records
     is_cut = np.minimum.accumulate(records.slate_starts[::-1])[::-1] == records.places
     cuts = records.places[is_cut & (records.places <= records.begin + most)]
     place = int(cuts.max(initial=records.begin))
     rows = np.flatnonzero(records.places >= place)
-    return Prepared(records.split_at(place)[1], select(prepared.batch, rows))
+    return PreparedBatch(records.split_at(place)[1], select_rows(prepared.batch, rows))
 
 
-def _records_of(prepared: Prepared) -> int:
+def _record_count(prepared: PreparedBatch) -> int:
     return prepared.records.end - prepared.records.begin

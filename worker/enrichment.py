@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.assembly.assemble import concatenated, select
+from trilith.model.assembly.assemble import concat_batches, select_rows
 from trilith.model.batch import Batch
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.rows import InputRows
-from trilith.model.recommender.retrieval_logs import logged_updates
+from trilith.model.recommender.retrieval_logs import retrieval_updates
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
 from trilith.worker.learners import ForwardingLearner, Ready
-from trilith.worker.step import BatchState, names_of
+from trilith.worker.step import BatchState, name_updates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from trilith.model.recommender.retrieval_logs import RetrievalLog
     from trilith.ps.merge_rules import MergeRule
     from trilith.worker.delayed_labels import DelayedLabels
-    from trilith.worker.learners import Learner, Outcome
-    from trilith.worker.stream.preparation import CatalogUpdates, CountedExamples, Prepared
+    from trilith.worker.learners import BatchOutcome, Learner
+    from trilith.worker.stream.preparation import CatalogUpdates, CountedExamples, PreparedBatch
 
 NOT_SERVED = (
     "its served features are missing, because the store's folder `waiting` was deleted or the job's "
@@ -40,7 +40,7 @@ NOT_SERVED = (
 
 
 @dataclass
-class _InFlight:
+class _InFlightUpdates:
     """Feature state updates that shards have not acknowledged. `rule` merges them; None overwrites."""
 
     table: str
@@ -48,7 +48,7 @@ class _InFlight:
     rule: MergeRule | None = None
 
     @cached_property
-    def order(self) -> I64:
+    def sort_order(self) -> I64:
         return np.argsort(self.update.fids)
 
 
@@ -73,55 +73,55 @@ class EnrichingLearner(ForwardingLearner):
         self._enrichers, self._enrichment = enrichers, Enrichment(enrichers)
         self._changes_ids = any(enricher.id_columns for enricher in enrichers)
         self._lookups = LookupBuilder(layout.tables)
-        self._in_flight: deque[list[_InFlight]] = deque()
+        self._in_flight: deque[list[_InFlightUpdates]] = deque()
 
-    def offer(self, ready: Ready) -> None:
+    def enqueue(self, ready: Ready) -> None:
         """Deduplicate a batch, fill in its stateful features, and queue it in the wrapped learner."""
         prepared, keys, are_stale = ready.prepared, ready.prepared.keys, self._changes_ids
         # Duplicates decide which rows the enrichers need, so they are read first.
         if (
             keys is not None
             and len(keys.fids)
-            and (found := keys.duplicates(self._pull)) is not None
+            and (found := keys.duplicate_mask(self._pull_state_rows)) is not None
         ):
-            prepared, are_stale = _without(prepared, keys.places[found]), True
+            prepared, are_stale = _drop_examples(prepared, keys.places[found]), True
             prepared = replace(prepared, repeated=int(found.sum()))
-            keys = keys.chosen(np.flatnonzero(~found))
-        updates = {} if keys is None else keys.updates()
-        in_flight = [_InFlight(table, update) for table, update in updates.items()]
+            keys = keys.subset(np.flatnonzero(~found))
+        updates = {} if keys is None else keys.state_updates()
+        in_flight = [_InFlightUpdates(table, update) for table, update in updates.items()]
         state = BatchState(updates)
         delayed, arrivals = self._delayed, prepared.arrivals
         if delayed is not None and arrivals is not None:
-            dropped, lost = delayed.unserved(prepared, arrivals)
+            dropped, lost = delayed.find_unserved(prepared, arrivals)
             if len(dropped) or len(lost):
-                prepared, are_stale = _without_labels(prepared, dropped, lost), True
+                prepared, are_stale = _drop_labels(prepared, dropped, lost), True
         if self._enrichers or arrivals is not None or prepared.seen is not None:
             batch, seen = prepared.batch, prepared.seen
             enriched = batch
             if seen is not None and seen.batch.size:
                 needs_all = arrivals is not None
                 examples, event_ts_us = self._enrich(seen, updates, in_flight, needs_all=needs_all)
-                batch = _trained_part(batch, examples, seen.learned)
-                enriched = seen.batch if seen.is_late else examples.enriched()
+                batch = _copy_stateful_features(batch, examples, seen.learned)
+                enriched = seen.batch if seen.is_late else examples.to_batch()
                 if prepared.updates is not None:
-                    updates |= _new_items(prepared.updates, prepared.batch.names, seen.batch)
+                    updates |= _new_item_updates(prepared.updates, prepared.batch.names, seen.batch)
                     event_ts_us = max(event_ts_us, prepared.updates.event_ts_us)
                 state = BatchState(updates, event_ts_us, survives_drop=True)
             if delayed is not None and arrivals is not None:
-                delayed.serve(arrivals, seen, enriched)
-                batch = delayed.as_served(prepared, arrivals, batch)
+                delayed.record_predictions(arrivals, seen, enriched)
+                batch = delayed.with_served_values(prepared, arrivals, batch)
             records = InputRows(prepared.records.columns, batch.event_ts_us)
             for enricher in self._enrichers:
-                batch = enricher.as_served(batch, records)
+                batch = enricher.with_served_values(batch, records)
             seen = seen._replace(batch=enriched) if seen and seen.batch.size else None
             prepared = replace(prepared, batch=batch, seen=seen)
         lookups, flat = ready.lookups, ready.flat
         if are_stale:
             lookups, flat = self._lookups.build(prepared.batch) if self.needs_lookups else {}, None
         self._in_flight.append(in_flight)
-        self._learner.offer(Ready(prepared, lookups, state, flat))
+        self._learner.enqueue(Ready(prepared, lookups, state, flat))
 
-    def collect(self) -> Sequence[Outcome]:
+    def collect(self) -> Sequence[BatchOutcome]:
         outcomes = self._learner.collect()
         for _ in outcomes:
             self._in_flight.popleft()
@@ -131,7 +131,7 @@ class EnrichingLearner(ForwardingLearner):
         self,
         seen: CountedExamples,
         updates: dict[str, StateUpdate],
-        in_flight: list[_InFlight],
+        in_flight: list[_InFlightUpdates],
         *,
         needs_all: bool,
     ) -> tuple[Examples, int]:
@@ -148,7 +148,7 @@ class EnrichingLearner(ForwardingLearner):
             variables=self._client.begin_pull({}, dense=True).result().dense if pulls else {},
             awaits_labels=needs_all,
         )
-        results = self._enrichment.run(examples, self._pull)
+        results = self._enrichment.run(examples, self._pull_state_rows)
         for enricher, found in results:
             used = found.updates[:, 0].view(np.uint32)
             some = np.flatnonzero(
@@ -160,16 +160,16 @@ class EnrichingLearner(ForwardingLearner):
             # A shard may already have an update in flight. Only an idempotent rule can merge it again.
             rule = enricher.rule if enricher.rule.is_idempotent else None
             later = update if rule else StateUpdate(found.fids, found.rows)
-            in_flight.append(_InFlight(enricher.table, later, rule))
+            in_flight.append(_InFlightUpdates(enricher.table, later, rule))
         times_us = [found.event_ts_us for _, found in results]
         return examples, max(times_us or [int(seen.batch.event_ts_us.max())])
 
-    def _pull(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
+    def _pull_state_rows(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
         """Pull state rows from the shards, and apply this worker's unacknowledged updates to them."""
         pulled = self._client.pull(wanted)
         for pending in (pending for batch in self._in_flight for pending in batch):
             table, later, rule = pending.table, pending.update, pending.rule
-            if table in wanted and len(order := pending.order):
+            if table in wanted and len(order := pending.sort_order):
                 at = np.searchsorted(later.fids, wanted[table], sorter=order)
                 at = order[np.minimum(at, len(order) - 1)]
                 found, rows = later.fids[at] == wanted[table], pulled[table]
@@ -185,12 +185,15 @@ class LoggingLearner(ForwardingLearner):
         super().__init__(learner)
         self._logs = logs
 
-    def offer(self, ready: Ready) -> None:
-        updates = {**ready.state.updates, **logged_updates(self._logs, ready.prepared.fresh.batch)}
-        self._learner.offer(ready._replace(state=ready.state._replace(updates=updates)))
+    def enqueue(self, ready: Ready) -> None:
+        updates = {
+            **ready.state.updates,
+            **retrieval_updates(self._logs, ready.prepared.without_replayed.batch),
+        }
+        self._learner.enqueue(ready._replace(state=ready.state._replace(updates=updates)))
 
 
-def _new_items(
+def _new_item_updates(
     updates: CatalogUpdates, trained: IdTexts | None, seen: Batch
 ) -> dict[str, StateUpdate]:
     """Return the state updates that give the items of catalog updates their embeddings and names.
@@ -200,16 +203,16 @@ def _new_items(
     """
     if updates.names is None:
         return {}
-    found = {table: StateUpdate.keeping(fids) for table, fids in updates.items.items()}
+    found = {table: StateUpdate.for_renewal(fids) for table, fids in updates.items.items()}
     both = [updates.names] if trained is None else [updates.names, trained]
     fids, first = np.unique(np.concatenate([names.fids for names in both]), return_index=True)
     texts = np.concatenate([names.texts for names in both])
-    return found | names_of(
+    return found | name_updates(
         replace(seen, names=updates.names._replace(fids=fids, texts=texts[first]))
     )
 
 
-def _trained_part(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:
+def _copy_stateful_features(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:
     """Copy stateful feature values into the training batch. `rows` maps its examples to rows of `examples`."""
     if rows is None:
         return replace(batch, columns=examples.columns, dense=examples.dense)
@@ -222,32 +225,34 @@ def _trained_part(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:
         # An example that was counted earlier gets no current state, which includes its own label.
         rows = np.where(rows < 0, source.size + np.arange(batch.size), rows)
         own = Batch(batch.size, batch.columns, batch.dense, batch.event_ts_us)
-        filled = concatenated([filled, own])
-    filled = select(filled, rows)
+        filled = concat_batches([filled, own])
+    filled = select_rows(filled, rows)
     return replace(batch, columns={**batch.columns, **filled.columns}, dense=filled.dense)
 
 
-def _without_labels(prepared: Prepared, dropped: I64, lost: I64) -> Prepared:
+def _drop_labels(prepared: PreparedBatch, dropped: I64, lost: I64) -> PreparedBatch:
     """Remove the labels at these stream positions. Those in `lost` are counted as unusable."""
     records = prepared.records
     rows = np.flatnonzero(np.isin(records.places, lost)).tolist()
     invalid_records = records.reject(dict.fromkeys(rows, NOT_SERVED)).invalid_records
-    kept = _without(prepared, np.append(dropped, lost))
+    kept = _drop_examples(prepared, np.append(dropped, lost))
     return replace(kept, records=replace(kept.records, invalid_records=invalid_records))
 
 
-def _without(prepared: Prepared, places: I64) -> Prepared:
+def _drop_examples(prepared: PreparedBatch, places: I64) -> PreparedBatch:
     """Remove the examples of the records at these stream positions. Replayed examples are kept."""
     records, batch = prepared.records, prepared.batch
     rows = np.flatnonzero(~np.isin(records.places, places))
-    kept = select(batch, np.append(rows, np.arange(batch.size - prepared.replayed, batch.size)))
+    kept = select_rows(
+        batch, np.append(rows, np.arange(batch.size - prepared.replayed, batch.size))
+    )
     if batch.names is not None and kept.size:
         fids = np.concatenate([column.fids for column in kept.columns.values()])
-        kept = replace(kept, names=batch.names.among(fids))
+        kept = replace(kept, names=batch.names.subset(fids))
     return replace(
         prepared,
-        records=records.only(rows),
+        records=records.select_rows(rows),
         batch=kept,
         lookups=None,
-        seen=None if prepared.seen is None else prepared.seen.without(places, rows),
+        seen=None if prepared.seen is None else prepared.seen.without_examples(places, rows),
     )

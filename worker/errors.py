@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from trilith._moved import forward
+from trilith._moved import make_forwarding_getattr
 from trilith.base.errors import OperationalError
 from trilith.ingest.errors import WorkerError
 
@@ -20,4 +20,4 @@ class GuardError(WorkerError, OperationalError):
 
 
 if not TYPE_CHECKING:
-    __getattr__ = forward(__name__, "trilith.ingest.errors")
+    __getattr__ = make_forwarding_getattr(__name__, "trilith.ingest.errors")

@@ -10,13 +10,13 @@ import numpy as np
 
 from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Inputs
-from trilith.model.features.flatten import flat_places, flatten
+from trilith.model.features.flatten import flat_lookup_indices, flatten_fids
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.slates import are_adjacent
 from trilith.model.labeling.outliers import limit_outliers
-from trilith.model.labeling.sample_weights import with_scaled_weights
+from trilith.model.labeling.sample_weights import scale_sample_weights
 from trilith.model.loss import NumericLoss
 from trilith.model.models import build_model
 from trilith.model.models.linear import LINEAR
@@ -25,22 +25,22 @@ from trilith.model.stages.floor import FLOOR, floor_samples
 from trilith.model.stages.platt import log_odds
 from trilith.model.stages.stacking import STACKING
 from trilith.model.stages.stage import PipelineSpec
-from trilith.ps.messages import WITH_STATE, ExamplePush, Pulled, Push, RowGradients
-from trilith.ps.optimizers.kernels.floor import JOINED, PREDICTION, run_floor
+from trilith.ps.messages import WITH_STATE, ExamplePush, PulledWeights, Push, RowGradients
+from trilith.ps.optimizers.kernels.floor import JOINED, PREDICTION, train_floor
 from trilith.ps.optimizers.stacking import FIRST_STEP
-from trilith.ps.per_example.joint_shards import can_join, learn_jointly
+from trilith.ps.per_example.joint_shards import can_train_jointly, train_jointly
 from trilith.ps.per_example.working_copy import WorkingCopy
 from trilith.ps.shard.example_push import OutputStages
 from trilith.ps.shard.handle import ExampleShard
-from trilith.worker.learners import Outcome, Ready, SynchronousLearner
+from trilith.worker.learners import BatchOutcome, Ready, SynchronousLearner
 from trilith.worker.step import (
     BatchResult,
+    add_projections,
     empty_step,
-    errors_of,
-    labels_of,
-    names_of,
-    projected,
-    spans_of,
+    logit_gradients,
+    name_updates,
+    require_labels,
+    require_spans,
 )
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from trilith.ps.client import RoutingClient
     from trilith.ps.dense.store import DenseStore
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.worker.stages import Stages
+    from trilith.worker.stages import StageTimer
     from trilith.worker.step import Compensation
 
 
@@ -69,7 +69,7 @@ class ExampleLearner(SynchronousLearner):
         layout: FeatureLayout,
         client: RoutingClient,
         generation: int,
-        stages: Stages,
+        stages: StageTimer,
         model: Model | None = None,
         compensation: Compensation | None = None,
     ) -> None:
@@ -77,7 +77,7 @@ class ExampleLearner(SynchronousLearner):
         super().__init__(generation, stages)
         if model is None:
             model = Pipeline(partial(build_model, "logistic"), PipelineSpec(layout, initial_bias=0))
-        self._model = Pipeline.of(model)
+        self._model = Pipeline.from_model(model)
         self._compensation = compensation
         self._loss = self._model.loss
         tables = list(layout.tables)
@@ -89,19 +89,19 @@ class ExampleLearner(SynchronousLearner):
         self._table = tables[0]
         self._fields = layout.fields
         # If each field has one fid and its own slot, no example can contain a fid twice.
-        self._distinct = all(field.pooling is None for field in layout.fields) and len(
+        self._has_distinct_fids = all(field.pooling is None for field in layout.fields) and len(
             {field.slot for field in layout.fields}
         ) == len(layout.fields)
         self._client, self.needs_lookups = client, self._model.is_layered
 
-    def _learn(self, ready: Ready) -> BatchResult:
+    def _train_batch(self, ready: Ready) -> BatchResult:
         clock = self._stages.clock
         began_s = clock.monotonic_s()
-        pulled = self._pull(ready)
+        pulled = self._pull_weights(ready)
         pulled_s = clock.monotonic_s()
         batch, extremes = limit_outliers(ready.prepared.batch, self._loss, pulled.dense)
-        batch, histogram, unit = with_scaled_weights(batch, self._loss, pulled.dense)
-        examples = self._push_of(ready, batch, pulled)
+        batch, histogram, unit = scale_sample_weights(batch, self._loss, pulled.dense)
+        examples = self._build_example_push(ready, batch, pulled)
         if histogram or extremes:
             examples = replace(
                 examples, statistics={**examples.statistics, **histogram, **extremes}
@@ -113,7 +113,7 @@ class ExampleLearner(SynchronousLearner):
         final: list[F32] = []
         if self._model.outputs and batch.size:
             observed: Callable[..., Mapping[str, F32]]
-            observed = partial(self._observed, batch, examples, pulled.dense, final)
+            observed = partial(self._output_stage_updates, batch, examples, pulled.dense, final)
             # Only the regression is slow. Its first batch reads other variables too.
             if STACKING in pulled.dense and pulled.dense[STACKING].any():
                 observed = OutputStages(observed, [stage.variable for stage in self._model.outputs])
@@ -129,34 +129,34 @@ class ExampleLearner(SynchronousLearner):
                 metrics_unit=unit,
                 unshrunk=unshrunk,
             )
-            return result if push is None else self._send(ready, push, result)
+            return result if push is None else self._send_push(ready, push, result)
         except NonFiniteGradientError as error:
             reason = f"{error.where} are not finite or too large"
-            push = empty_step(batch).without_gradients(reason).push(self._generation, state)
-            return self._send(ready, push, BatchResult(None, reason))
+            push = empty_step(batch).without_gradients(reason).to_push(self._generation, state)
+            return self._send_push(ready, push, BatchResult(None, reason))
 
-    def _send(self, ready: Ready, push: Push, result: BatchResult) -> BatchResult:
+    def _send_push(self, ready: Ready, push: Push, result: BatchResult) -> BatchResult:
         # Even if the call fails, it may have reached some shards.
-        self._in_doubt = Outcome.of(ready.prepared, result)
-        with self._stages.spent_on("push"):
+        self._in_doubt = BatchOutcome.from_result(ready.prepared, result)
+        with self._stages.measure("push"):
             return result if self._client.push(push).applied else BatchResult(None)
 
-    def _pull(self, ready: Ready) -> Pulled:
+    def _pull_weights(self, ready: Ready) -> PulledWeights:
         """Return the parameters that the stages and layers need."""
         model, is_weighted = self._model, ready.prepared.batch.weights is not None
         fids = {self._table: ready.lookups[self._table].fids} if model.is_layered else {}
         has_stages = model.core_layout.numbers or model.offsets or model.corrections
         if fids or is_weighted or has_stages or self._loss.of_numbers:
             return self._client.begin_pull(fids, dense=True).result()
-        return Pulled({})
+        return PulledWeights({})
 
     def _train(
-        self, examples: ExamplePush, _: Ready, __: Pulled, /
+        self, examples: ExamplePush, _: Ready, __: PulledWeights, /
     ) -> tuple[F32 | None, Push | None]:
         """Return the predictions, or None for a repeated batch, and any push that remains to be sent."""
-        return cast("ExampleShard", self._client.shards[0]).learn_examples(examples), None
+        return cast("ExampleShard", self._client.shards[0]).train_examples(examples), None
 
-    def _observed(
+    def _output_stage_updates(
         self,
         batch: Batch,
         examples: ExamplePush,
@@ -169,14 +169,14 @@ class ExampleLearner(SynchronousLearner):
         updates: dict[str, F32] = {}
         if self._model.corrections:
             loss, inputs = self._loss, Inputs(batch, {}, {}, dense)
-            logits = (loss.logits_of if isinstance(loss, NumericLoss) else log_odds)(predictions)
+            logits = (loss.to_logits if isinstance(loss, NumericLoss) else log_odds)(predictions)
             is_first = (
                 self._model.spec.layout.paired and STACKING in dense and not dense[STACKING].any()
             )
             if is_first and store and examples.slates is None and batch.served is None:
-                logits = self._corrected_in_steps(logits, batch, store)
+                logits = self._correct_in_steps(logits, batch, store)
             else:
-                logits, updates = self._model.finish(logits, inputs, examples.statistics)
+                logits, updates = self._model.apply_stages(logits, inputs, examples.statistics)
             predictions = loss.predictions(logits)
         final[:] = predictions, predictions
         if self._model.floors:
@@ -186,24 +186,26 @@ class ExampleLearner(SynchronousLearner):
                 samples[JOINED, 1:] = slates[1:] == slates[:-1]
             if store is None:
                 updates[FLOOR] = samples.copy()
-            run_floor(dense[FLOOR].copy() if store is None else store.lend(FLOOR)[1], samples)
+            train_floor(
+                dense[FLOOR].copy() if store is None else store.kernel_args(FLOOR)[1], samples
+            )
             final[1] = samples[PREDICTION]
         return updates
 
-    def _corrected_in_steps(self, logits: F32, batch: Batch, store: DenseStore) -> F32:
+    def _correct_in_steps(self, logits: F32, batch: Batch, store: DenseStore) -> F32:
         """Correct the first batch in parts, each of which trains the corrections for the next.
 
         Otherwise, the floor and the verdict would judge the model of a small table without its stacked regression.
         """
         parts = []
         for rows in np.split(np.arange(batch.size), range(FIRST_STEP, batch.size, FIRST_STEP)):
-            inputs = Inputs(select(batch, rows), {}, {}, store.values())
-            corrected, updates = self._model.finish(logits[rows], inputs)
+            inputs = Inputs(select_rows(batch, rows), {}, {}, store.copy_weights())
+            corrected, updates = self._model.apply_stages(logits[rows], inputs)
             store.apply(updates)
             parts.append(corrected)
         return np.concatenate(parts)
 
-    def _push_of(self, ready: Ready, batch: Batch, pulled: Pulled) -> ExamplePush:
+    def _build_example_push(self, ready: Ready, batch: Batch, pulled: PulledWeights) -> ExamplePush:
         """Run the input stages and the layers, and return the examples with their results."""
         model, vectors = self._model, None
         origin = self._compensation.origin(ready.prepared, pulled) if self._compensation else None
@@ -212,20 +214,22 @@ class ExampleLearner(SynchronousLearner):
         else:
             found = model.forward_layered(Inputs(batch, ready.lookups, pulled.rows, pulled.dense))
             predictions = self._loss.predictions(found.logits)
-            taught = model.backward_layers(errors_of(batch, self._loss, found.logits, predictions))
+            taught = model.backward_layers(
+                logit_gradients(batch, self._loss, found.logits, predictions)
+            )
             inputs, logits, updates = found.inputs, found.layers, dict(taught.dense)
             lookup = ready.lookups[self._table]
             vectors = RowGradients(lookup.fids, taught.rows[self._table], lookup.counts)
             if origin:
-                vectors = projected(vectors, pulled.rows[self._table])
-        flat = ready.flat or flatten(batch, self._fields)
+                vectors = add_projections(vectors, pulled.rows[self._table])
+        flat = ready.flat or flatten_fids(batch, self._fields)
         staged = {"inputs": inputs, "logits": logits, "statistics": updates, "vectors": vectors}
-        return self.examples_of(batch, flat, slates=ready.prepared.slates, origin=origin, **staged)
+        return self.build_push(batch, flat, slates=ready.prepared.slates, origin=origin, **staged)
 
-    def examples_of(self, batch: Batch, flat: Flat, **others: Any) -> ExamplePush:
+    def build_push(self, batch: Batch, flat: Flat, **others: Any) -> ExamplePush:
         """Return a batch as a push of examples. `others` are further fields, which must include `inputs`."""
         return ExamplePush(
-            spans=spans_of(batch),
+            spans=require_spans(batch),
             event_ts_us=int(batch.event_ts_us.max(initial=0)),
             ingest_us=batch.ingest_us,
             generation=self._generation,
@@ -234,11 +238,11 @@ class ExampleLearner(SynchronousLearner):
             fids=flat.fids,
             offsets=flat.offsets,
             values=flat.values,
-            labels=labels_of(batch),
+            labels=require_labels(batch),
             loss=self._loss.kind,
             known=self._loss.variable,
-            distinct=self._distinct,
-            state=names_of(batch),
+            distinct=self._has_distinct_fids,
+            state=name_updates(batch),
             fields=len(self._fields),
             field_offsets=flat.field_offsets,
             importance=batch.weights,
@@ -253,21 +257,23 @@ class CopyLearner(ExampleLearner):
         super().__init__(*arguments)
         self._copy, self.needs_lookups = WorkingCopy(specs, self._table), True
 
-    def _pull(self, ready: Ready) -> Pulled:
+    def _pull_weights(self, ready: Ready) -> PulledWeights:
         fids, key = ready.lookups[self._table].fids, self._table + WITH_STATE
         self._stages.at = "pull"
         pulled = self._client.begin_pull({key: fids}, dense=True).result()
         self._stages.at = "compute"
         if not self._model.is_layered:
             return pulled
-        weights = self._copy.rows_of(fids, pulled.rows[key])[:, : self._copy.spec.width].copy()
+        weights = self._copy.unpack_pulled(fids, pulled.rows[key])[
+            :, : self._copy.spec.width
+        ].copy()
         return replace(pulled, rows={**pulled.rows, self._table: weights})
 
     def _train(
-        self, examples: ExamplePush, ready: Ready, pulled: Pulled, /
+        self, examples: ExamplePush, ready: Ready, pulled: PulledWeights, /
     ) -> tuple[F32, Push | None]:
         lookup = ready.lookups[self._table]
-        places = flat_places(ready.prepared.batch, self._fields, lookup)
+        places = flat_lookup_indices(ready.prepared.batch, self._fields, lookup)
         return self._copy.train(examples, lookup.fids, lookup.counts, places, pulled)
 
 
@@ -278,37 +284,41 @@ class JointLearner(CopyLearner):
         super().__init__(specs, layout, *arguments)
         self._lookups, self.needs_lookups = LookupBuilder(layout.tables), self._model.is_layered
 
-    def _pull(self, ready: Ready) -> Pulled:
+    def _pull_weights(self, ready: Ready) -> PulledWeights:
         fids = {self._table: ready.lookups[self._table].fids} if self._model.is_layered else {}
         return self._client.begin_pull(fids, dense=True).result()
 
-    def _train(self, examples: ExamplePush, ready: Ready, _: Pulled, /) -> tuple[F32, Push | None]:
+    def _train(
+        self, examples: ExamplePush, ready: Ready, _: PulledWeights, /
+    ) -> tuple[F32, Push | None]:
         # As with a copy, the output stages get no store to train in place.
         observed = examples.observed
         joint = replace(examples, observed=observed and (lambda found, _: observed(found)))
-        if (predictions := learn_jointly(self._client, joint)) is not None:
+        if (predictions := train_jointly(self._client, joint)) is not None:
             return predictions, None
         ready = ready._replace(lookups=ready.lookups or self._lookups.build(ready.prepared.batch))
-        return super()._train(examples, ready, super()._pull(ready))
+        return super()._train(examples, ready, super()._pull_weights(ready))
 
 
-def example_learner(
+def create_example_learner(
     model: Model,
     layout: FeatureLayout,
     client: RoutingClient,
     generation: int,
-    stages: Stages,
+    stages: StageTimer,
     compensation: Compensation | None = None,
     specs: Sequence[ShardSpec] = (),
 ) -> ExampleLearner:
     """Create a per-example learner. Several or remote shards need their `specs` and the Kalman optimizer."""
     if not has_local_shard(client):
         # Several workers would wait for each other's locks, and only a copy has rows for attention fields.
-        is_simple = compensation is None and not any(field.is_attended for field in layout.fields)
-        learner = JointLearner if is_simple and can_join(client, specs) else CopyLearner
+        is_simple = compensation is None and not any(
+            field.uses_attention for field in layout.fields
+        )
+        learner = JointLearner if is_simple and can_train_jointly(client, specs) else CopyLearner
         return learner(specs, layout, client, generation, stages, model, compensation)
     # In the shard, only the gradients of layers can be stale.
-    compensation = compensation if Pipeline.of(model).is_layered else None
+    compensation = compensation if Pipeline.from_model(model).is_layered else None
     return ExampleLearner(layout, client, generation, stages, model, compensation)
 
 

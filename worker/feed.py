@@ -17,7 +17,7 @@ from trilith.model.recommender.kernels.merges import HISTORY_USED
 from trilith.model.recommender.ranker import RANKER
 from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import USERS
-from trilith.model.recommender.updates import joined_updates
+from trilith.model.recommender.updates import concat_updates
 from trilith.ps.client import RoutingClient
 from trilith.worker.learners import ForwardingLearner
 
@@ -30,12 +30,12 @@ if TYPE_CHECKING:
     from trilith.model.recommender.retrieval import Retrieval
     from trilith.ps.messages import StateUpdate
     from trilith.worker.learners import Learner, Ready
-    from trilith.worker.stream.preparation import CountedExamples, Prepared
+    from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
 
 _US = 1_000_000
 
 
-def shown_in(seen: CountedExamples, users: U64, items: U64) -> Shown:
+def extract_exposures(seen: CountedExamples, users: U64, items: U64) -> Shown:
     """Return the views and clicks of the counted records. With a joiner, they are separate records."""
     batch = seen.batch
     assert batch.labels is not None  # noqa: S101  # it is a training batch
@@ -59,15 +59,15 @@ class ExposureLearner(ForwardingLearner):
         # With pipelining, the shards' count lacks the arrivals of the batches in flight.
         self._arrivals = 0
 
-    def offer(self, ready: Ready) -> None:
+    def enqueue(self, ready: Ready) -> None:
         seen, state = ready.prepared.seen, ready.state
         if seen is not None and seen.batch.size:
             names = self._exposure.rules.user or self._item, self._item
-            shown = shown_in(seen, *(seen.batch.columns[name].fids for name in names))
-            counted = self._exposure.count(shown, self._pull, self._arrivals)
+            shown = extract_exposures(seen, *(seen.batch.columns[name].fids for name in names))
+            counted = self._exposure.count_impressions(shown, self._pull, self._arrivals)
             self._arrivals = counted.arrivals
             state = state._replace(updates={**state.updates, **counted.updates})
-        self._learner.offer(ready._replace(state=state))
+        self._learner.enqueue(ready._replace(state=state))
 
 
 def feed_updates(
@@ -80,7 +80,7 @@ def feed_updates(
 ) -> dict[str, StateUpdate]:
     """Return the updates of a feed's own state for the counted records, which belong to `users`."""
     assert retrieval.exposure is not None  # noqa: S101  # the caller has a feed
-    shown, moves = shown_in(seen, users, items), {}
+    shown, moves = extract_exposures(seen, users, items), {}
     if guests is not None and len(
         logins := np.flatnonzero((users != guests) & ~is_anonymous(guests))
     ):
@@ -88,17 +88,17 @@ def feed_updates(
         views = pull({VIEWS: known})[VIEWS].view(np.uint32)
         at = np.flatnonzero(views[:, HISTORY_USED])
         moves[VIEWS] = history_moves(views[at], known[at], users[logins[first[at]]])
-    counted = retrieval.exposure.count(shown, pull)
+    counted = retrieval.exposure.count_impressions(shown, pull)
     feedback = Feedback(seen.batch, shown, counted.items, counted.outcomes)
     sources = (source for source in retrieval.sources if isinstance(source, FeedSource))
-    return joined_updates(
+    return concat_updates(
         moves, counted.updates, *(source.feedback_updates(feedback) for source in sources)
     )
 
 
 def click_step(
     retrieval: Retrieval,
-    prepared: Prepared,
+    prepared: PreparedBatch,
     users: U64,
     items: U64,
     dense: Mapping[str, F32],
@@ -119,19 +119,19 @@ def click_step(
             is_lacking if seen.learned is None else is_lacking & (seen.learned >= 0)
         )
         if len(rows):
-            inputs[rows] = _current_inputs(retrieval, prepared, rows, users, items, dense, pull)
+            inputs[rows] = _recompute_inputs(retrieval, prepared, rows, users, items, dense, pull)
     rows = np.flatnonzero(~np.isnan(labels) & ~np.isnan(inputs).all(axis=1))
     predictions = np.full(batch.size, np.nan, np.float32)
     if not len(rows):
         return predictions, {}
-    inputs = clicks.at(inputs[rows], batch.impressions[rows, POSITION])
+    inputs = clicks.with_positions(inputs[rows], batch.impressions[rows, POSITION])
     predictions[rows] = clicks.probabilities(dense[CLICKS], inputs)
-    return predictions, {CLICKS: clicks.examples(inputs, labels[rows])}
+    return predictions, {CLICKS: clicks.training_samples(inputs, labels[rows])}
 
 
-def _current_inputs(
+def _recompute_inputs(
     retrieval: Retrieval,
-    prepared: Prepared,
+    prepared: PreparedBatch,
     rows: I64,
     users: U64,
     items: U64,
@@ -147,9 +147,9 @@ def _current_inputs(
     extra = np.full((len(firsts), places.max() + 1), -1)
     extra[owners, places] = wanted
     own = users[firsts]
-    requests = Requests.of(own, times_us[firsts] / _US, pull({USERS: own})[USERS])
-    contexts = retrieval.state.contexts_in(prepared.batch)[rows[firsts]]
-    requests = retrieval.in_feed(requests, contexts, pull)
+    requests = Requests.from_rows(own, times_us[firsts] / _US, pull({USERS: own})[USERS])
+    contexts = retrieval.state.context_fids(prepared.batch)[rows[firsts]]
+    requests = retrieval.with_feed_inputs(requests, contexts, pull)
     found = retrieval.retrieve(requests, extra.shape[1], pull, extra=extra)
     inputs = retrieval.click_inputs(found, retrieval.ranker.scores(dense[RANKER], found.x))
     at, candidates = found.listed.find(owners, wanted)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.ingest.errors import WorkerError
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline
@@ -70,10 +70,10 @@ class FrozenModel:
         # The event time of the copy, and the latest event time seen.
         self._frozen_us = self._clock_us = 0
         # The remaining budget of examples to predict and rows to copy.
-        self._examples = self._rows = 0.0
+        self._example_budget = self._row_budget = 0.0
         self._rows_copied = 0
 
-    def begin(self, shards: Sequence[ShardHandle]) -> None:
+    def reset(self, shards: Sequence[ShardHandle]) -> None:
         """Discard the frozen weights, and copy future weights from these shards.
 
         If any shard is remote, no copy is made, because it would have to cross the network.
@@ -83,35 +83,36 @@ class FrozenModel:
         self._weights = None
         self._clock_us = 0
 
-    def ask(self, batch: Batch) -> FrozenPredictions | None:
+    def predict_sample(self, batch: Batch) -> FrozenPredictions | None:
         """Return the frozen model's predictions for a sample of a just-trained batch, or None."""
         if not self._shards or not batch.size:
             return None
-        self._examples += self._share * batch.size
-        self._rows += _ROWS_PER_FID * (self._fields * batch.size + _FIDS_PER_BATCH)
+        self._example_budget += self._share * batch.size
+        self._row_budget += _ROWS_PER_FID * (self._fields * batch.size + _FIDS_PER_BATCH)
         if self._weights is None and not self._has_budget:
             return None
         self._clock_us = max(self._clock_us, int(batch.event_ts_us.max()))
-        compared = None if self._weights is None else self._predict_due(batch)
+        compared = None if self._weights is None else self._predict_due_examples(batch)
         is_old = self._clock_us >= self._frozen_us + _LATEST * self._delay_us
-        if is_old or self._examples < 1:
+        if is_old or self._example_budget < 1:
             self._weights = None
         if self._weights is None and self._has_budget:
             self.freeze()
-            self._rows = max(0.0, self._rows - self._rows_copied - _ROWS_PER_COPY)
+            self._row_budget = max(0.0, self._row_budget - self._rows_copied - _ROWS_PER_COPY)
         return compared
 
     @property
     def _has_budget(self) -> bool:
         """Whether enough examples have been trained on to justify the cost of another weight copy."""
         return (
-            self._examples >= _LEAST_EXAMPLES and self._rows >= self._rows_copied + _ROWS_PER_COPY
+            self._example_budget >= _LEAST_EXAMPLES
+            and self._row_budget >= self._rows_copied + _ROWS_PER_COPY
         )
 
     def freeze(self) -> None:
         """Copy the current weights. If the model is too large to copy, disable the frozen model."""
         most_rows = _MOST_ROWS // max(1, len(self._shards))
-        found = [shard.weights(most_rows) for shard in self._shards]
+        found = [shard.copy_weights(most_rows) for shard in self._shards]
         copies = [copy for copy in found if copy is not None]
         if not copies or len(copies) < len(found):
             self._shards, self._weights = (), None
@@ -131,14 +132,14 @@ class FrozenModel:
         lookups = self._lookups.build(batch)
         pulled = self._weights.pull({table: lookup.fids for table, lookup in lookups.items()})
         logits = self._model.forward(Inputs(batch, lookups, pulled.rows, pulled.dense))
-        return Pipeline.of(self._model).loss.predictions(logits)
+        return Pipeline.from_model(self._model).loss.predictions(logits)
 
-    def _predict_due(self, batch: Batch) -> FrozenPredictions | None:
+    def _predict_due_examples(self, batch: Batch) -> FrozenPredictions | None:
         """Predict with the frozen weights on examples that are 1 to 1.5 times `frozen_s` newer than them."""
         age_us = batch.event_ts_us - self._frozen_us
         ripe = np.flatnonzero((age_us >= self._delay_us) & (age_us < _LATEST * self._delay_us))
-        rows: I64 = ripe[: int(self._examples)]
+        rows: I64 = ripe[: int(self._example_budget)]
         if not len(rows):
             return None
-        self._examples -= len(rows)
-        return FrozenPredictions(rows, self.predict(select(batch, rows)))
+        self._example_budget -= len(rows)
+        return FrozenPredictions(rows, self.predict(select_rows(batch, rows)))

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
-    from trilith.worker.guard.observation import Observed
+    from trilith.worker.guard.observation import ObservedWindows
     from trilith.worker.state import WorkerState
 
 # The time between two regular heartbeats, unless the job is large (cluster.coordinator.pace).
@@ -91,7 +91,7 @@ class WorkerHeartbeat:
         "worker_stage_seconds", "Time that each worker has spent in each stage.", by="stage"
     )
     error: Exception | None = None
-    observed: Observed | None = None
+    observed: ObservedWindows | None = None
     stalled_s: float = gauge(
         "worker_stalled_seconds",
         "How long a worker has been stalled although records are waiting. 0 if the stream is idle.",

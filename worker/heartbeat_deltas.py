@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.errors import JobBusyError
-from trilith.worker.deltas import Delta, delta_of, with_delta
+from trilith.worker.deltas import Delta, apply_delta, compute_delta
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -70,14 +70,14 @@ class DeltaSender:
         bases = [*self._unanswered, self._last, _NO_BASE]
         self._unanswered = [_Exchange(exchange, heartbeat)]
         for base in bases:
-            delta, has_response = delta_of(base.heartbeat, heartbeat), base.desired is not None
+            delta, has_response = compute_delta(base.heartbeat, heartbeat), base.desired is not None
             response = self._send(
                 HeartbeatDelta(heartbeat.worker, exchange, base.id, has_response, delta)
             )
             if response.busy is not None:
                 raise JobBusyError(response.busy)
             if response.is_accepted:
-                desired: DesiredWorkerState = with_delta(base.desired, response.delta)
+                desired: DesiredWorkerState = apply_delta(base.desired, response.delta)
                 self._last, self._unanswered = _Exchange(exchange, heartbeat, desired), []
                 return desired
         raise JobBusyError("the coordinator rejected the heartbeat even when it was sent in full")
@@ -97,11 +97,11 @@ class DeltaReceiver:
         base = next((entry for entry in known if entry.id == request.base), None)
         if base is None:
             return DesiredDelta(is_accepted=False)
-        heartbeat = with_delta(base.heartbeat, request.delta)
+        heartbeat = apply_delta(base.heartbeat, request.delta)
         try:
             desired = self._respond(heartbeat)
         except JobBusyError as error:
             return DesiredDelta(is_accepted=False, busy=str(error))
         self._known[request.worker] = _Exchange(request.exchange, heartbeat, desired), base
         known_desired = base.desired if request.has_response else None
-        return DesiredDelta(is_accepted=True, delta=delta_of(known_desired, desired))
+        return DesiredDelta(is_accepted=True, delta=compute_delta(known_desired, desired))

@@ -16,14 +16,14 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.stream import Positions
-    from trilith.worker.guard.observation import Observed
+    from trilith.worker.guard.observation import ObservedWindows
     from trilith.worker.heartbeat import (
         Assignment,
         DesiredWorkerState,
         WorkerCoordination,
         WorkerPhase,
     )
-    from trilith.worker.stages import Stages
+    from trilith.worker.stages import StageTimer
     from trilith.worker.state import WorkerState
 
 # The thread may be in a call that has a deadline of its own.
@@ -46,7 +46,7 @@ class RecentRate:
             self._count -= self._added.popleft()[1]
 
     @property
-    def per_s(self) -> float | None:
+    def per_second(self) -> float | None:
         """The count per second, or None until add() has been called with two different times."""
         if len(self._added) < 2 or self._added[-1][0] == self._added[0][0]:
             return None
@@ -77,7 +77,7 @@ class HeartbeatThread:
         identity: WorkerIdentity,
         coordination: WorkerCoordination,
         clock: Clock,
-        stages: Stages,
+        stages: StageTimer,
         beat_s: float,
         unread: Callable[[], str | None] = lambda: None,
         on_routing: Callable[[RoutingTable], None] = lambda _: None,
@@ -87,7 +87,7 @@ class HeartbeatThread:
 
         on_change: Called when the coordinator's instructions have changed.
         """
-        self._idle = WorkerHeartbeat(
+        self._idle_heartbeat = WorkerHeartbeat(
             identity.worker, identity.process, identity.node, identity.fingerprint, "waiting"
         )
         self._coordination = coordination
@@ -98,14 +98,14 @@ class HeartbeatThread:
         self._on_routing, self._on_change = on_routing, on_change
         self._changed = threading.Condition()
         # The status that the training thread last set.
-        self._state = self._idle
+        self._state = self._idle_heartbeat
         self._desired: DesiredWorkerState | None = None
         # How often the coordinator's instructions have changed. Pass it to wait_for_desired_state().
         self.received = 0
-        self._begun = self._delivered = self._quiet_beats = 0
+        self._started_count = self._delivered_count = self._quiet_beats = 0
         self._is_urgent = self._closed = False
         self._failure: BaseException | None = None
-        self._thread = threading.Thread(target=self._run, name="reports", daemon=True)
+        self._thread = threading.Thread(target=self._heartbeat_loop, name="reports", daemon=True)
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -118,7 +118,7 @@ class HeartbeatThread:
         self._thread.join(_CLOSE_S)
 
     @property
-    def desired(self) -> DesiredWorkerState | None:
+    def desired_state(self) -> DesiredWorkerState | None:
         """The coordinator's latest instructions for this worker, or None before the first heartbeat response.
 
         Takes no lock, because it is read between batches. Raises any heartbeat error other than JobBusyError.
@@ -134,11 +134,11 @@ class HeartbeatThread:
                 lambda: self.received > seen or self._failure is not None, timeout_s
             )
 
-    def take_up(self, assignment: Assignment | None, state: WorkerState | None) -> None:
+    def set_assignment(self, assignment: Assignment | None, state: WorkerState | None) -> None:
         """Report a new set of assigned partitions in heartbeats, starting from the metrics in `state`."""
         with self._changed:
             self._state = replace(
-                self._idle,
+                self._idle_heartbeat,
                 generation=None if assignment is None else assignment.generation,
                 continues=assignment is not None and assignment.continues,
                 state=state,
@@ -184,29 +184,29 @@ class HeartbeatThread:
                 self._is_urgent = True
                 self._changed.notify_all()
 
-    def count(self, examples: int, event_ts_us: int) -> None:
+    def set_progress(self, examples: int, event_ts_us: int) -> None:
         """Set the number of examples trained on from the assigned partitions, and their latest event time."""
         with self._changed:
             self._state = replace(self._state, examples=examples, event_ts_us=event_ts_us)
 
-    def keep(
-        self, state: WorkerState, counted: Positions, observed: Observed | None = None
+    def set_reported_state(
+        self, state: WorkerState, counted: Positions, observed: ObservedWindows | None = None
     ) -> None:
         """Set the metrics, offsets and data statistics that heartbeats report. Do not mutate them later."""
         with self._changed:
             self._state = replace(self._state, state=state, counted=counted, observed=observed)
             if self._quiet_beats >= REST_BEATS:
-                self.nudge()
+                self.request_heartbeat()
             self._quiet_beats = 0
 
-    def respond(self, state_request: int) -> None:
+    def ack_state_request(self, state_request: int) -> None:
         """Report that the worker state is up to date for the coordinator's checkpoint request number."""
         with self._changed:
             self._state = replace(self._state, responded=state_request)
             self._is_urgent = True
             self._changed.notify_all()
 
-    def nudge(self) -> None:
+    def request_heartbeat(self) -> None:
         """Send a heartbeat now to fetch the coordinator's instructions. Thread-safe, even before start."""
         with self._changed:
             self._is_urgent = True
@@ -215,15 +215,15 @@ class HeartbeatThread:
     def deliver(self, timeout_s: float) -> bool:
         """Send the current status and wait until it is delivered. Return False on timeout."""
         with self._changed:
-            number = self._begun + 1
+            number = self._started_count + 1
             self._is_urgent = True
             self._changed.notify_all()
             self._changed.wait_for(
-                lambda: self._delivered >= number or self._failure is not None, timeout_s
+                lambda: self._delivered_count >= number or self._failure is not None, timeout_s
             )
-            return self._delivered >= number
+            return self._delivered_count >= number
 
-    def _run(self) -> None:
+    def _heartbeat_loop(self) -> None:
         rate, counted, generation = RecentRate(), 0, None
         try:
             while True:
@@ -231,7 +231,7 @@ class HeartbeatThread:
                     if self._closed:
                         return
                     self._is_urgent = False
-                    self._begun += 1
+                    self._started_count += 1
                     self._quiet_beats += 1
                     state = self._state
                 # A new assignment restarts the example count.
@@ -239,7 +239,7 @@ class HeartbeatThread:
                 learned = 0 if is_other else state.examples - counted
                 counted, generation = state.examples, state.generation
                 rate.add(max(0, learned), self._clock.monotonic_s())
-                reached = self._report(state, rate.per_s or 0.0)
+                reached = self._send_heartbeat(state, rate.per_second or 0.0)
                 with self._changed:
                     # The coordinator does not nudge the workers of a large job, which have longer intervals.
                     rests = reached and self._quiet_beats >= REST_BEATS and self._beat_s <= BEAT_S
@@ -253,16 +253,16 @@ class HeartbeatThread:
                 self._failure = error
                 self._changed.notify_all()
 
-    def _report(self, state: WorkerHeartbeat, examples_per_s: float) -> bool:
+    def _send_heartbeat(self, state: WorkerHeartbeat, examples_per_s: float) -> bool:
         """Send a heartbeat and store the response. Return False if the coordinator is unreachable."""
-        number = self._begun
-        heartbeat = heartbeat_of(state, self._stages, examples_per_s, self._unread())
+        number = self._started_count
+        heartbeat = build_heartbeat(state, self._stages, examples_per_s, self._unread())
         try:
             desired = self._coordination.worker_heartbeat(heartbeat)
         except JobBusyError:
             return False
         with self._changed:
-            self._delivered = number
+            self._delivered_count = number
             known = self._desired
             # Ignore responses from a coordinator that has been replaced.
             outdated = (
@@ -285,15 +285,15 @@ class HeartbeatThread:
         return True
 
 
-def heartbeat_of(
-    state: WorkerHeartbeat, stages: Stages, examples_per_s: float, unread: str | None
+def build_heartbeat(
+    state: WorkerHeartbeat, stages: StageTimer, examples_per_s: float, unread: str | None
 ) -> WorkerHeartbeat:
     """Build a heartbeat from the worker's status and the training thread's stage timings."""
     is_learning = state.phase == "learning" or bool(state.suspects)
     return replace(
         state,
         examples_per_s=examples_per_s,
-        stages=stages.seconds,
+        stages=stages.seconds_by_stage,
         stalled_s=stages.stalled_s if is_learning else 0.0,
         stalled_at=stages.at,
         unread=unread,

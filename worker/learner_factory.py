@@ -9,15 +9,15 @@ import numpy as np
 
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
-from trilith.model.labeling.outliers import without_outliers
-from trilith.model.models.recommender import Recommending
+from trilith.model.labeling.outliers import clip_outliers
+from trilith.model.models.recommender import RecommenderCore
 from trilith.worker.alignment import MAX_WAIT_S, AlignedLearner, Alignment
 from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
-from trilith.worker.example_learners import example_learner, has_local_shard
+from trilith.worker.example_learners import create_example_learner, has_local_shard
 from trilith.worker.grain import Grain, trains_per_example
 from trilith.worker.heartbeat import BEAT_S, Assignment
 from trilith.worker.learners import BatchLearner, ready_batches
-from trilith.worker.step import Compensation, labels_of, predicted
+from trilith.worker.step import Compensation, predict_batch, require_labels
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.recommender_learner import RecommenderLearner
     from trilith.worker.retrieval_sampler import Recommends
-    from trilith.worker.stages import Stages
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stages import StageTimer
+    from trilith.worker.stream.preparation import PreparedBatch
     from trilith.worker.waiting_folder import WaitingFolder
 
 _WHOLE_STREAM = Assignment(0, (), {})
@@ -90,10 +90,10 @@ class LearnerFactory:
     """The one place that chooses and assembles learners. The model must not be shared."""
 
     def __init__(
-        self, model: Model, layout: FeatureLayout, settings: WorkerSettings, stages: Stages
+        self, model: Model, layout: FeatureLayout, settings: WorkerSettings, stages: StageTimer
     ) -> None:
         self._model, self._layout, self._settings, self._stages = model, layout, settings, stages
-        self.recommends = isinstance(model, Recommending)
+        self.recommends = isinstance(model, RecommenderCore)
         self._sampler = None
         if settings.make_recommender is not None:
             from trilith.worker.retrieval_sampler import RetrievalSampler
@@ -109,12 +109,12 @@ class LearnerFactory:
         alignment: Alignment | None = None,
     ) -> Learner:
         """Return the learner for an assignment. Only one learner may be used at a time."""
-        inner, enrichers = self._learner(client, own), self._settings.enrichers
+        inner, enrichers = self._build_base_learner(client, own), self._settings.enrichers
         learner = inner if alignment is None else AlignedLearner(inner, alignment)
         if self.recommends:
-            learner = cast("RecommenderLearner", inner).planning(learner)
+            learner = cast("RecommenderLearner", inner).with_planning(learner)
         if self._sampler is not None:
-            learner = self._sampler.sampling(learner, client)
+            learner = self._sampler.wrap_learner(learner, client)
         if self._settings.exposure is not None and not self.recommends:
             from trilith.worker.feed import ExposureLearner
 
@@ -131,7 +131,9 @@ class LearnerFactory:
             learner = EnrichingLearner(learner, client, self._layout, enrichers, delayed)
         return learner
 
-    def readied(self, batches: Iterable[Prepared], learner: Learner) -> Iterator[Ready]:
+    def prepare_batches(
+        self, batches: Iterable[PreparedBatch], learner: Learner
+    ) -> Iterator[Ready]:
         """Yield the batches in the form that the learner takes."""
         if self.recommends or any(enricher.id_columns for enricher in self._settings.enrichers):
             # The IDs are not needed, or not known yet.
@@ -139,19 +141,19 @@ class LearnerFactory:
         flat = self._is_by_example or not learner.needs_lookups
         return ready_batches(batches, self._layout, lookups=learner.needs_lookups, flat=flat)
 
-    def loss_of(self, client: RoutingClient, batches: Iterable[Prepared]) -> float:
+    def compute_loss(self, client: RoutingClient, batches: Iterable[PreparedBatch]) -> float:
         """Return the served model's log loss or squared error, or their geometric mean over several labels."""
         spec, lookups = self._settings.metrics, LookupBuilder(self._layout.tables)
         of_numbers, total = [head for _, head in spec.heads] or spec.of_numbers, np.zeros(1)
         held = [part for part in batches if part.batch.size]
         limited = np.concatenate(
-            [labels_of(part.batch) for part in held] or [np.zeros(1, np.float32)]
+            [require_labels(part.batch) for part in held] or [np.zeros(1, np.float32)]
         )
-        limited = np.apply_along_axis(without_outliers, 0, limited)  # or one outlier would decide
+        limited = np.apply_along_axis(clip_outliers, 0, limited)  # or one outlier would decide
         for part in held:
             examples = Examples.for_training(part.batch, part.records.slate_starts, lookups=lookups)
             Enrichment(self._settings.enrichers).run(examples, client.pull)
-            found = predicted(self._model, client, lookups, examples.enriched())
+            found = predict_batch(self._model, client, lookups, examples.to_batch())
             labels, limited = np.split(limited, [part.batch.size])
             likelihoods = np.where(labels > 0, found, 1 - found).clip(1e-7)
             losses = np.where(
@@ -162,9 +164,9 @@ class LearnerFactory:
             total = total + (losses.sum(axis=0) if counts is None else counts @ losses)
         return float(np.exp(np.log(total.clip(1e-30)).mean()))
 
-    def _learner(self, client: RoutingClient, own: Assignment) -> Learner:
+    def _build_base_learner(self, client: RoutingClient, own: Assignment) -> Learner:
         settings, stages, model = self._settings, self._stages, self._model
-        if isinstance(model, Recommending):
+        if isinstance(model, RecommenderCore):
             from trilith.worker.recommender_learner import RecommenderLearner
 
             return RecommenderLearner(
@@ -172,13 +174,13 @@ class LearnerFactory:
             )
         compensation, is_alone = None, len(own.partitions) >= own.partitions_in_job
         if settings.compensates and (settings.staleness or not is_alone):
-            fields = max(1, self._layout.things)
+            fields = max(1, self._layout.feature_count)
             compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
         shards, is_local = len(client.shards), has_local_shard(client)
         self._is_by_example = trains_per_example(settings.grain, shards, is_local=is_local)
         if self._is_by_example:
             shared = None if is_alone else compensation  # these learners do not pipeline
-            return example_learner(
+            return create_example_learner(
                 model,
                 self._layout,
                 client,

@@ -14,9 +14,9 @@ from trilith.worker.step import (
     NO_STATE,
     BatchResult,
     BatchState,
+    compute_step,
     empty_step,
-    not_finite,
-    step_of,
+    non_finite_reason,
     step_without_outliers,
 )
 
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from trilith.model.features.flatten import Flat
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.messages import Pulled, PushReceipt
-    from trilith.worker.stages import Stages
+    from trilith.ps.messages import PulledWeights, PushReceipt
+    from trilith.worker.stages import StageTimer
     from trilith.worker.step import Compensation, TrainingStep
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 
 class Ready(NamedTuple):
@@ -40,23 +40,23 @@ class Ready(NamedTuple):
     state: State table updates to send with the gradients. flat: The feature IDs ordered by example.
     """
 
-    prepared: Prepared
+    prepared: PreparedBatch
     lookups: Mapping[str, Lookup]
     state: BatchState = NO_STATE
     flat: Flat | None = None
 
 
-class Outcome(NamedTuple):
+class BatchOutcome(NamedTuple):
     """A batch and the result of training on it."""
 
-    prepared: Prepared
+    prepared: PreparedBatch
     learned: BatchResult
 
     @classmethod
-    def of(cls, prepared: Prepared, learned: BatchResult) -> Outcome:
+    def from_result(cls, prepared: PreparedBatch, learned: BatchResult) -> BatchOutcome:
         """Return the outcome with the batch's example weights in the unit of the metrics."""
         if prepared.counts is not None:
-            return cls(prepared.fresh, learned.of_first(len(prepared.counts)))
+            return cls(prepared.without_replayed, learned.truncate(len(prepared.counts)))
         batch, unit = prepared.batch, learned.metrics_unit
         if unit != 1 and batch.weights is not None:
             weights = batch.weights.clip(max=min(unit, 1) * 1e38)  # avoid overflow
@@ -68,7 +68,7 @@ class Outcome(NamedTuple):
 class Learner(Protocol):
     """An object that predicts and trains on batches in the order offered. Not thread-safe.
 
-    An error is raised by the method that encounters it. After an error, only close() and sweep() work.
+    An error is raised by the method that encounters it. After an error, only close() and wait_closed() work.
     """
 
     # Whether batches must come with lookups. A learner that trains inside the shard needs none.
@@ -76,7 +76,7 @@ class Learner(Protocol):
 
     @property
     def is_full(self) -> bool:
-        """Whether the queue is full, so that advance() must be called before offer() adds another batch."""
+        """Whether the queue is full, so that train_next() must be called before enqueue() adds another batch."""
         ...
 
     @property
@@ -84,30 +84,30 @@ class Learner(Protocol):
         """Whether a queued batch is waiting to be trained on."""
         ...
 
-    def offer(self, ready: Ready) -> None:
+    def enqueue(self, ready: Ready) -> None:
         """Queue the next batch."""
         ...
 
-    def advance(self) -> None:
+    def train_next(self) -> None:
         """Compute the next queued batch's gradients and start sending them. Requires `has_next`."""
         ...
 
-    def collect(self) -> Sequence[Outcome]:
+    def collect(self) -> Sequence[BatchOutcome]:
         """Return the batches that all shards have acknowledged since the last call, in order."""
         ...
 
-    def land(self) -> None:
+    def flush(self) -> None:
         """Wait until no gradient update is on its way to the shards."""
         ...
 
-    def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
+    def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
         """Stop training, and return the results of uncollected batches and of unconfirmed batches.
 
         An unconfirmed batch's gradients may or may not have reached the shards. Its result assumes they did.
         """
         ...
 
-    def sweep(self, deadline_s: float) -> bool:
+    def wait_closed(self, deadline_s: float) -> bool:
         """After close(), wait until no gradient update is on its way to the shards. Return False on timeout."""
         ...
 
@@ -127,23 +127,23 @@ class ForwardingLearner:
     def has_next(self) -> bool:
         return self._learner.has_next
 
-    def offer(self, ready: Ready) -> None:
-        self._learner.offer(ready)
+    def enqueue(self, ready: Ready) -> None:
+        self._learner.enqueue(ready)
 
-    def advance(self) -> None:
-        self._learner.advance()
+    def train_next(self) -> None:
+        self._learner.train_next()
 
-    def collect(self) -> Sequence[Outcome]:
+    def collect(self) -> Sequence[BatchOutcome]:
         return self._learner.collect()
 
-    def land(self) -> None:
-        self._learner.land()
+    def flush(self) -> None:
+        self._learner.flush()
 
-    def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
+    def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
         return self._learner.close()
 
-    def sweep(self, deadline_s: float) -> bool:
-        return self._learner.sweep(deadline_s)
+    def wait_closed(self, deadline_s: float) -> bool:
+        return self._learner.wait_closed(deadline_s)
 
 
 class SynchronousLearner:
@@ -151,48 +151,48 @@ class SynchronousLearner:
 
     needs_lookups = True
 
-    def __init__(self, generation: int, stages: Stages) -> None:
+    def __init__(self, generation: int, stages: StageTimer) -> None:
         """Create the learner. `generation` is the fencing token that is sent with every push."""
         self._generation = generation
         self._stages = stages
-        self._next: Ready | None = None
-        self._in_doubt: Outcome | None = None
-        self._settled: list[Outcome] = []
+        self._next_batch: Ready | None = None
+        self._in_doubt: BatchOutcome | None = None
+        self._settled: list[BatchOutcome] = []
 
     @property
     def is_full(self) -> bool:
-        return self._next is not None
+        return self._next_batch is not None
 
     @property
     def has_next(self) -> bool:
-        return self._next is not None
+        return self._next_batch is not None
 
-    def offer(self, ready: Ready) -> None:
-        self._next = ready
+    def enqueue(self, ready: Ready) -> None:
+        self._next_batch = ready
 
-    def advance(self) -> None:
-        ready, self._next = self._next, None
+    def train_next(self) -> None:
+        ready, self._next_batch = self._next_batch, None
         if ready is not None:
-            self._settled.append(Outcome.of(ready.prepared, self._learn(ready)))
+            self._settled.append(BatchOutcome.from_result(ready.prepared, self._train_batch(ready)))
             self._in_doubt = None
 
-    def collect(self) -> Sequence[Outcome]:
+    def collect(self) -> Sequence[BatchOutcome]:
         settled, self._settled = self._settled, []
         return settled
 
-    def land(self) -> None:
+    def flush(self) -> None:
         pass
 
-    def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
+    def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
         doubtful = [] if self._in_doubt is None else [self._in_doubt]
-        self._next = self._in_doubt = None
+        self._next_batch = self._in_doubt = None
         return self.collect(), doubtful
 
-    def sweep(self, deadline_s: float) -> bool:
+    def wait_closed(self, deadline_s: float) -> bool:
         del deadline_s
         return True
 
-    def _learn(self, ready: Ready) -> BatchResult:
+    def _train_batch(self, ready: Ready) -> BatchResult:
         raise NotImplementedError
 
 
@@ -204,7 +204,7 @@ class BatchLearner(SynchronousLearner):
         model: Model,
         client: RoutingClient,
         generation: int,
-        stages: Stages,
+        stages: StageTimer,
         compensation: Compensation | None = None,
     ) -> None:
         """Create the learner, which uses `model` exclusively. `compensation` corrects for stale gradients."""
@@ -213,7 +213,7 @@ class BatchLearner(SynchronousLearner):
         self._model = model
         self._client = client
 
-    def _learn(self, ready: Ready) -> BatchResult:
+    def _train_batch(self, ready: Ready) -> BatchResult:
         batch, clock = ready.prepared.batch, self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "pull"
         pulled = None
@@ -224,7 +224,7 @@ class BatchLearner(SynchronousLearner):
             fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
             pulled = self._client.begin_pull(fids, dense=True).result()
             pulled_s, self._stages.at = clock.monotonic_s(), "compute"
-            step = step_of(self._model, batch, ready.lookups, pulled.rows, pulled.dense)
+            step = compute_step(self._model, batch, ready.lookups, pulled.rows, pulled.dense)
             computed_s = clock.monotonic_s()
         self._stages.at = "push"
         try:
@@ -232,23 +232,23 @@ class BatchLearner(SynchronousLearner):
         except NonFiniteGradientError as error:
             assert pulled is not None  # noqa: S101  # an empty batch has no gradients
             inputs = Inputs(batch, ready.lookups, pulled.rows, pulled.dense)
-            step = step_without_outliers(self._model, inputs, not_finite(error))
+            step = step_without_outliers(self._model, inputs, non_finite_reason(error))
             receipt = self._push(ready, step, pulled)
         self._stages.add("pull", pulled_s - began_s)
         self._stages.add("compute", computed_s - pulled_s)
         self._stages.add("push", clock.monotonic_s() - computed_s)
-        return step.learned(applied=receipt.applied)
+        return step.to_result(applied=receipt.applied)
 
-    def _push(self, ready: Ready, step: TrainingStep, pulled: Pulled | None) -> PushReceipt:
+    def _push(self, ready: Ready, step: TrainingStep, pulled: PulledWeights | None) -> PushReceipt:
         if self._compensation is not None and pulled is not None:
-            step = self._compensation.applied_to(step, ready.prepared, pulled)
+            step = self._compensation.apply_to(step, ready.prepared, pulled)
         # Even if the call fails, it may have reached some shards.
-        self._in_doubt = Outcome.of(ready.prepared, step.learned(applied=True))
-        return self._client.push(step.push(self._generation, ready.state))
+        self._in_doubt = BatchOutcome.from_result(ready.prepared, step.to_result(applied=True))
+        return self._client.push(step.to_push(self._generation, ready.state))
 
 
 def ready_batches(
-    batches: Iterable[Prepared], layout: FeatureLayout, *, lookups: bool, flat: bool = False
+    batches: Iterable[PreparedBatch], layout: FeatureLayout, *, lookups: bool, flat: bool = False
 ) -> Iterator[Ready]:
     """Yield each batch with the forms of its feature IDs that a learner needs. Runs on the reader thread.
 

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.sources.passes import LABELS, pass_of
+from trilith.ingest.sources.passes import LABELS, pass_number
 from trilith.ingest.stream.events import COUNTER
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.recommender.impressions import CLICK, INPUTS
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError
@@ -19,7 +19,7 @@ from trilith.worker.metrics.heads import metrics_by_label
 from trilith.worker.state import PassProgress, WorkerState
 from trilith.worker.step import BatchResult
 from trilith.worker.stream.reader import LOST
-from trilith.worker.usability import Usability
+from trilith.worker.usability import UsabilityMonitor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.quarantine import Quarantine
     from trilith.worker.stream.micro_batch import MicroBatch
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
     # Called for every trained batch, with the predictions made before training.
     BatchObserver = Callable[[MicroBatch, Batch, F32], None]
@@ -86,7 +86,7 @@ class Ledger:
         self.positions: Positions = {}
         self.passes: PassProgress | None = None
         self._max_unusable = max_unusable
-        self._usability = Usability(max_unusable)
+        self._usability = UsabilityMonitor(max_unusable)
         self._lateness_us = lateness_us
         self._on_batch = on_batch
         self._on_scored = on_scored
@@ -96,11 +96,11 @@ class Ledger:
     @property
     def metrics(self) -> ProgressiveMetrics:
         """The metrics of all recorded batches."""
-        self._count_scores()
-        self._count_earnings()
+        self._flush_predictions()
+        self._flush_earnings()
         return self._metrics
 
-    def account(self, prepared: Prepared, learned: BatchResult) -> int:
+    def record_outcome(self, prepared: PreparedBatch, learned: BatchResult) -> int:
         """Record a batch's outcome and return the number of examples trained on.
 
         Replayed examples and batches that were already applied are not counted again. If MetricsError is
@@ -110,15 +110,15 @@ class Ledger:
             self._warned.add(note)
             self.warn(note)
         if prepared.replayed:
-            prepared = prepared.fresh
-            learned = learned.of_first(prepared.batch.size)
+            prepared = prepared.without_replayed
+            learned = learned.truncate(prepared.batch.size)
         if learned.spoilers is not None and learned.probabilities is not None:
-            prepared, left = prepared.without(learned.spoilers, SPOILER)
-            sample = None if learned.retrieval is None else learned.retrieval.among(left)
+            prepared, left = prepared.reject_rows(learned.spoilers, SPOILER)
+            sample = None if learned.retrieval is None else learned.retrieval.subset(left)
             learned = BatchResult(
                 learned.probabilities[left], gradients=learned.gradients, retrieval=sample
             )
-        return self._account(prepared, learned, self.groups_of(prepared.records))
+        return self._record_batch(prepared, learned, self.group_keys(prepared.records))
 
     def state(self) -> WorkerState:
         """Return a copy of the worker's offsets and metrics as of the last recorded batch."""
@@ -145,10 +145,10 @@ class Ledger:
         with suppress(MetricsError):
             self.metrics.restore(state.metrics)
 
-    def begin_at(self, state: WorkerState | None) -> None:
+    def reset_to_state(self, state: WorkerState | None) -> None:
         """Reset the counts to zero, and ignore later replays of records that `state` already covers."""
         state = state or WorkerState({})
-        self.metrics.begin_after(state.metrics)
+        self.metrics.reset_after(state.metrics)
         self.examples, self.counters = 0, TrainingCounters()
         self.positions = dict(state.positions)
         self.event_ts_us, self.passes = state.event_ts_us, state.passes
@@ -156,31 +156,31 @@ class Ledger:
             replace(state.quarantine, records=0, dropped_batches=0, dropped_positions=0, reasons={})
         )
 
-    def forget_unusable(self) -> None:
+    def reset_usability(self) -> None:
         """Judge the records that follow without those that came before."""
-        self._usability = Usability(self._max_unusable)
+        self._usability = UsabilityMonitor(self._max_unusable)
 
-    def forget_partitions(self, names: Iterable[str]) -> None:
+    def drop_partitions(self, names: Iterable[str]) -> None:
         """Drop the offsets of partitions whose counted records will never be read again."""
         for name in names:
             self.positions.pop(name, None)
-            self.quarantine.forget(name)
+            self.quarantine.drop_partition(name)
 
-    def checked(self, batches: Iterable[Prepared]) -> Iterator[Prepared]:
+    def validate_batches(self, batches: Iterable[PreparedBatch]) -> Iterator[PreparedBatch]:
         """Yield batches without counting them. Raises UnusableDataError if training on them would."""
         for batch in batches:
-            self._judge(batch, BatchResult(None))
+            self._check_usability(batch, BatchResult(None))
             self.check_usable()
             yield batch
         self.check_usable(has_ended=True)
-        self.forget_unusable()
+        self.reset_usability()
 
     def check_usable(self, *, has_ended: bool = False) -> None:
         """Raise UnusableDataError if too many recent records are unusable."""
         has_learned = self.examples + self.counters.catalog_updates > 0
         self._usability.check(has_ended=has_ended, has_learned=has_learned)
 
-    def groups_of(self, records: MicroBatch) -> Mapping[str, GroupKeys] | None:
+    def group_keys(self, records: MicroBatch) -> Mapping[str, GroupKeys] | None:
         """Return the columns that metrics are grouped by. Raises MetricsError if a column is missing."""
         names = self._metrics.spec.columns
         if not names:
@@ -194,22 +194,22 @@ class Ledger:
                 )
         return {name: records.columns.column(name) for name in names}
 
-    def _account(
-        self, prepared: Prepared, learned: BatchResult, groups: Mapping[str, GroupKeys] | None
+    def _record_batch(
+        self, prepared: PreparedBatch, learned: BatchResult, groups: Mapping[str, GroupKeys] | None
     ) -> int:
         records, batch = prepared.records, prepared.batch
         self.quarantine.add(records.rejected)
         if prepared.raw is not None and self.validating:
-            self._record_earnings(prepared.raw)
-        is_new = self._move_to(batch.spans, records.skipped)
+            self._buffer_earnings(prepared.raw)
+        is_new = self._advance_positions(batch.spans, records.skipped)
         if is_new and self.validating:
-            self._judge(prepared, learned)
+            self._check_usability(prepared, learned)
             self.counters.repeated += prepared.repeated
             if prepared.updates is not None:
                 self.counters.catalog_updates += prepared.updates.records
             if self._observer is not None:
                 dropped = 0 if learned.dropped is None else batch.size
-                self._observer.reject(len(records.rejected) + dropped)
+                self._observer.record_rejected(len(records.rejected) + dropped)
             if self._on_scored is not None and (learned.dropped is not None or not batch.size):
                 self._on_scored(records, None)
         if learned.dropped is not None:
@@ -237,7 +237,10 @@ class Ledger:
             # A feed predicts only its impressions, and its other records are events and catalog updates.
             clicks, rows = batch.impressions[:, CLICK], np.flatnonzero(~np.isnan(at_training))
             is_update, labels = (labels == 0) & np.isnan(clicks), clicks[rows]
-            batch, records = replace(select(batch, rows), labels=labels), records.only(rows)
+            batch, records = (
+                replace(select_rows(batch, rows), labels=labels),
+                records.select_rows(rows),
+            )
             at_training, unshrunk, scored = at_training[rows], unshrunk[rows], probabilities[rows]
             learned = replace(learned, gradients=None)
         else:
@@ -250,9 +253,9 @@ class Ledger:
                 self._unscored_served.append(
                     (batch.served, at_training, labels, batch.event_ts_us, weights)
                 )
-            self._score(scored, batch, labels, groups, records.slate_starts)
+            self._record_predictions(scored, batch, labels, groups, records.slate_starts)
             # The frozen model predicts at training time, so the live model must too.
-            self._compare(batch, labels, at_training)
+            self._score_frozen_model(batch, labels, at_training)
             per_label = metrics_by_label(self._metrics).values() or [self._metrics]
             changed = unshrunk != at_training
             for own, shrunk in zip(per_label, changed.reshape(-1, len(per_label)).T, strict=True):
@@ -270,21 +273,21 @@ class Ledger:
             self._on_batch(prepared.records, as_logged, probabilities)
         return size - updates
 
-    def _record_earnings(self, raw: MicroBatch) -> None:
+    def _buffer_earnings(self, raw: MicroBatch) -> None:
         """Buffer the records of a closed loop that lie beyond the counted offsets."""
-        from trilith.worker.metrics.earnings import columns_of
+        from trilith.worker.metrics.earnings import earnings_columns
 
         if any(span.begin < self.positions.get(span.partition, 0) for span in raw.spans):
-            raw = raw.only(raw.rows_from(self.positions))
-        wanted = {COUNTER, *columns_of(self._metrics.spec.loop)}
+            raw = raw.select_rows(raw.rows_from(self.positions))
+        wanted = {COUNTER, *earnings_columns(self._metrics.spec.loop)}
         names = [name for name in raw.columns.schema.names if name in wanted]
         if names and raw.columns.num_rows:
             self._uncounted.append(raw.columns.select(names))
             self._uncounted_rows += raw.columns.num_rows
         if self._uncounted_rows >= 4 * _SCORED_TOGETHER:
-            self._count_earnings()
+            self._flush_earnings()
 
-    def _count_earnings(self) -> None:
+    def _flush_earnings(self) -> None:
         batches, self._uncounted, self._uncounted_rows = self._uncounted, [], 0
         if batches and self._metrics.earnings is not None:
             self._metrics.earnings.update(batches)
@@ -292,11 +295,11 @@ class Ledger:
     def _observe_events(self, batch: Batch, weights: F32) -> None:
         """Show the guard the features of a recommender's events, without catalog updates and with no labels."""
         if self._observer is not None:
-            events = batch if weights.all() else select(batch, np.flatnonzero(weights))
+            events = batch if weights.all() else select_rows(batch, np.flatnonzero(weights))
             zeros = np.zeros(events.size, np.float32)
             self._observer.observe(replace(events, labels=zeros), zeros, gradients=None)
 
-    def _score(
+    def _record_predictions(
         self,
         probabilities: F32,
         batch: Batch,
@@ -319,9 +322,9 @@ class Ledger:
         if batch.hashes is not None:
             self._hashes.append((batch.hashes, labels if labels.ndim == 1 else labels[:, 0]))
         if max(len(self._unscored), len(self._hashes)) * batch.size >= _SCORED_TOGETHER:
-            self._count_scores()
+            self._flush_predictions()
 
-    def _count_scores(self) -> None:
+    def _flush_predictions(self) -> None:
         hashes, self._hashes = self._hashes, []
         if hashes:
             self._metrics.repeats.add(*map(np.concatenate, zip(*hashes, strict=True)))
@@ -348,28 +351,28 @@ class Ledger:
                 shown=None if shown[0] is None else np.concatenate(shown),
             )
 
-    def _compare(self, batch: Batch, labels: F32, live: F32) -> None:
+    def _score_frozen_model(self, batch: Batch, labels: F32, live: F32) -> None:
         """Score a sample of the batch with the frozen comparison model too, if there is one."""
-        found = None if self._frozen is None else self._frozen.ask(batch)
+        found = None if self._frozen is None else self._frozen.predict_sample(batch)
         if found is not None:
             rows, frozen = found
             if batch.sampling is not None:
                 frozen = batch.sampling.predictions(frozen)
             weights = batch.example_counts(labels)
             weights = None if weights is None else weights[rows]
-            self._metrics.compare(
+            self._metrics.add_frozen_predictions(
                 live[rows], frozen, labels[rows], batch.event_ts_us[rows], weights
             )
 
-    def _judge(self, prepared: Prepared, learned: BatchResult) -> None:
+    def _check_usability(self, prepared: PreparedBatch, learned: BatchResult) -> None:
         records = prepared.records
         rejected = [record for record in records.rejected if record.reason != LOST]
         lost = len(records.invalid_records) - len(rejected)
         count = records.end - records.begin - records.skipped - lost
         if prepared.arrivals is not None:
             # A record is judged when it is shown, unless only its label is unusable.
-            count += sum(pass_of(record.partition) == LABELS for record in rejected)
-            count -= prepared.arrivals.labels
+            count += sum(pass_number(record.partition) == LABELS for record in rejected)
+            count -= prepared.arrivals.label_count
         self._usability.record(count, rejected, learned.dropped)
 
     def _record_times(self, event_ts_us: I64) -> None:
@@ -380,7 +383,7 @@ class Ledger:
             self.counters.late += int(np.count_nonzero(clock - event_ts_us > self._lateness_us))
         self.event_ts_us = int(clock[-1])
 
-    def _move_to(self, spans: Spans, skipped: int) -> bool:
+    def _advance_positions(self, spans: Spans, skipped: int) -> bool:
         """Advance the stream offsets past a batch. Return False if the batch was already recorded."""
         moved = {
             span.partition: span.end

@@ -20,7 +20,7 @@ from trilith.worker.connections import LeaderConnections
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.heartbeat_thread import HeartbeatThread
 from trilith.worker.quarantine import Quarantine
-from trilith.worker.stages import Stages
+from trilith.worker.stages import StageTimer
 
 if TYPE_CHECKING:
     import threading
@@ -85,7 +85,7 @@ class WorkerLoop:
         coordination: Must raise JobBusyError within its own deadline if the coordinator is unreachable.
         unread: Returns why the source is currently unreadable, or None.
         """
-        stages = Stages(clock)
+        stages = StageTimer(clock)
         self.identity = identity
         self._settings = settings
         self._clock = clock
@@ -103,7 +103,7 @@ class WorkerLoop:
             from trilith.worker.guard.observation import ObservedColumns
             from trilith.worker.guard.observer import StreamObserver
 
-            columns = ObservedColumns.of(layout, settings.metrics)
+            columns = ObservedColumns.from_layout(layout, settings.metrics)
             self._observer = StreamObserver(columns, settings.guard, clock.monotonic_s)
         self._connections = LeaderConnections(connect)
         self._heartbeats = HeartbeatThread(
@@ -113,7 +113,7 @@ class WorkerLoop:
             stages,
             settings.beat_s,
             unread,
-            on_routing=self._connections.abandon_replaced,
+            on_routing=self._connections.close_replaced,
             on_change=self._batch_loop.wake,
         )
         self._stream: AssignedStream | None = None
@@ -121,8 +121,8 @@ class WorkerLoop:
         self._leaders: tuple[Leader | None, ...] = ()
         self._has_ended = False
         # Why work under this assignment has stopped.
-        self._standstill: tuple[WorkerPhase, Exception | None] | None = None
-        self._letting_go_since_s: float | None = None
+        self._stop_reason: tuple[WorkerPhase, Exception | None] | None = None
+        self._releasing_since_s: float | None = None
         self._attempts = self._invalid_records = self._batches = 0
         self._state_at_s = 0.0
         self._reported_batches = self._counted_batches = -1
@@ -139,7 +139,7 @@ class WorkerLoop:
             try:
                 while (desired := self._next_desired_state(stop)) is not None:
                     self._reconcile(desired, stop)
-                self._keep_state()
+                self._snapshot_state()
                 self._heartbeats.deliver(_POLL_S + self._settings.beat_s)
             finally:
                 self._connections.close()
@@ -149,46 +149,46 @@ class WorkerLoop:
             desired = self._desired_state(stop)
             if desired is not None:
                 return None if desired.stop else desired
-            self._rest(0, _POLL_S)
+            self._wait_for_instructions(0, _POLL_S)
         return None
 
     def _desired_state(self, stop: threading.Event) -> DesiredWorkerState | None:
         """Return the coordinator's latest instructions, first reporting and pausing for any checkpoint."""
         while True:
-            seen, now = self._heartbeats.received, self._heartbeats.desired
+            seen, now = self._heartbeats.received, self._heartbeats.desired_state
             if now is None:
                 return None
             if now.state_request != self._responded_request:
                 self._responded_request = now.state_request
-                self._keep_state()
-                self._heartbeats.respond(now.state_request)
+                self._snapshot_state()
+                self._heartbeats.ack_state_request(now.state_request)
             if not now.wait or now.stop or stop.is_set():
                 return now
-            self._rest(seen, _POLL_S)
+            self._wait_for_instructions(seen, _POLL_S)
 
     def _reconcile(self, desired: DesiredWorkerState, stop: threading.Event) -> None:
         seen = self._heartbeats.received
-        if desired is not self._heartbeats.desired:
+        if desired is not self._heartbeats.desired_state:
             return  # a newer desired state has arrived
         stream, assignment = self._stream, desired.assignment
         if (assignment and assignment.generation) != (stream and stream.assignment.generation):
-            self._change_to(assignment)
+            self._switch_assignment(assignment)
             return
-        self._letting_go_since_s = None
+        self._releasing_since_s = None
         leaders = desired.routing_table.leaders
-        if stream is None or stream.assignment.is_idle or self._standstill is not None:
-            phase, error = self._standstill or ("waiting", None)
-            self._idle(seen, phase, desired.barrier, error)
-        elif desired.barrier is not None and stream.is_even and leaders == self._leaders:
-            self._idle(seen, "held", desired.barrier)
+        if stream is None or stream.assignment.is_idle or self._stop_reason is not None:
+            phase, error = self._stop_reason or ("waiting", None)
+            self._report_and_wait(seen, phase, desired.barrier, error)
+        elif desired.barrier is not None and stream.are_shards_aligned and leaders == self._leaders:
+            self._report_and_wait(seen, "held", desired.barrier)
         elif desired.barrier is None and self._has_ended and leaders == self._leaders:
-            self._idle(seen, "finished")
-        elif not desired.routing_table.is_whole:
-            self._idle(seen, "waiting")
+            self._report_and_wait(seen, "finished")
+        elif not desired.routing_table.has_all_leaders:
+            self._report_and_wait(seen, "waiting")
         else:
-            self._learn(stream, desired, seen, stop)
+            self._acquire_and_train(stream, desired, seen, stop)
 
-    def _idle(
+    def _report_and_wait(
         self,
         seen: int,
         phase: WorkerPhase,
@@ -196,51 +196,53 @@ class WorkerLoop:
         error: Exception | None = None,
     ) -> None:
         """Report the worker's status, then wait briefly for new instructions from the coordinator."""
-        self._keep_state()
+        self._snapshot_state()
         if barrier is not None and phase == "waiting":
             phase = "held"
         self._heartbeats.set_phase(seen, phase, barrier=barrier, error=error)
-        self._stages.moved()  # a requested pause is not a stall
-        self._rest(seen, _POLL_S)
+        self._stages.record_progress()  # a requested pause is not a stall
+        self._wait_for_instructions(seen, _POLL_S)
 
-    def _rest(self, seen: int, timeout_s: float) -> None:
-        with self._stages.spent_on("wait"):
+    def _wait_for_instructions(self, seen: int, timeout_s: float) -> None:
+        with self._stages.measure("wait"):
             self._heartbeats.wait_for_desired_state(seen, timeout_s)
 
-    def _change_to(self, assignment: Assignment | None) -> None:
+    def _switch_assignment(self, assignment: Assignment | None) -> None:
         """Switch to another set of partitions, after reporting the final metrics of the current set.
 
         The coordinator adds that last report to the job's totals, so the report must be complete.
         """
         now_s = self._clock.monotonic_s()
         if self._stream is not None:
-            self._keep_state()
-            if self._letting_go_since_s is None:
-                self._letting_go_since_s = now_s
+            self._snapshot_state()
+            if self._releasing_since_s is None:
+                self._releasing_since_s = now_s
             is_reported = self._heartbeats.deliver(_POLL_S)
-            if not is_reported and now_s - self._letting_go_since_s < _LAST_REPORT_S:
+            if not is_reported and now_s - self._releasing_since_s < _LAST_REPORT_S:
                 return
             if not is_reported:
                 logger.warning("could not report the last batches; the job's metrics omit them")
-        self._letting_go_since_s = None
+        self._releasing_since_s = None
         before = self._stream
-        self._stream, self._has_ended, self._standstill = None, False, None
+        self._stream, self._has_ended, self._stop_reason = None, False, None
         self._attempts = self._invalid_records = 0
         if assignment is None:
-            self._heartbeats.take_up(None, None)
+            self._heartbeats.set_assignment(None, None)
             return
         try:
-            self._stream = self._taken_up(assignment, before)
+            self._stream = self._build_stream(assignment, before)
         except Exception as error:
             logger.exception("cannot start assignment %d", assignment.generation)
             # The worker owns no partitions under this generation, and reports the error.
-            self._stream = self._taken_up(_nothing(assignment), None)
-            self._standstill = ("failed", error)
+            self._stream = self._build_stream(_empty_assignment(assignment), None)
+            self._stop_reason = ("failed", error)
         state = None if assignment.is_idle else self._stream.state
-        self._heartbeats.take_up(self._stream.assignment, state)
+        self._heartbeats.set_assignment(self._stream.assignment, state)
         self._reported_batches = self._counted_batches = self._stream.batches
 
-    def _taken_up(self, assignment: Assignment, before: AssignedStream | None) -> AssignedStream:
+    def _build_stream(
+        self, assignment: Assignment, before: AssignedStream | None
+    ) -> AssignedStream:
         settings = self._settings
         return AssignedStream(
             assignment,
@@ -257,7 +259,7 @@ class WorkerLoop:
             observer=self._observer,
         )
 
-    def _learn(
+    def _acquire_and_train(
         self, stream: AssignedStream, desired: DesiredWorkerState, seen: int, stop: threading.Event
     ) -> None:
         """Acquire the partitions and train. Before a pause, train only until lagging shards catch up."""
@@ -265,47 +267,49 @@ class WorkerLoop:
         self._has_ended, self._leaders = False, ()
         suspects: list[int] = []
         try:
-            with self._connections.connecting(leaders) as shards:
-                client = stream.take_up(shards, suspects)
+            with self._connections.cancelable_handles(leaders) as shards:
+                client = stream.claim_partitions(shards, suspects)
             self._leaders = tuple(leaders)
-            self._heartbeats.keep(stream.state, stream.counted)
+            self._heartbeats.set_reported_state(stream.state, stream.counted_positions)
             self._heartbeats.set_phase(seen, "learning")
-            self._has_ended = self._batch_loop.learn(
+            self._has_ended = self._batch_loop.train(
                 stream,
                 client,
-                lambda: self._interruption(desired, stop),
+                lambda: self._check_interruption(desired, stop),
                 only_uneven=desired.barrier is not None,
             )
             self._attempts = 0
         except (ShardUnavailableError, NotLeadingError) as error:
             self._leaders = ()
             named = [leader.shard for leader in leaders if leader.address in error.where]
-            self._pause(stream, seen, sorted({*suspects, *named, *self._connections.unavailable()}))
+            self._back_off(
+                stream, seen, sorted({*suspects, *named, *self._connections.unavailable_shards()})
+            )
         except StaleGenerationError:
             # Other workers own the partitions now. A new assignment will follow.
-            self._standstill = ("waiting", None)
+            self._stop_reason = ("waiting", None)
         except (PositionGapError, CorruptMessageError) as error:
             self._leaders = ()
             self._invalid_records += 1
             if self._invalid_records > _MOST_INVALID_RECORDS and stream.batches == self._batches:
-                self._fail(error)
+                self._report_failure(error)
             else:
-                self._pause(stream, seen, [])
+                self._back_off(stream, seen, [])
         except Exception as error:  # noqa: BLE001  reported to the coordinator
-            self._fail(error)
+            self._report_failure(error)
 
-    def _pause(self, stream: AssignedStream, seen: int, suspects: list[int]) -> None:
+    def _back_off(self, stream: AssignedStream, seen: int, suspects: list[int]) -> None:
         """Back off so that failing shards can recover or be replaced."""
         if stream.batches != self._batches:
             self._attempts = self._invalid_records = 0
         self._batches = stream.batches
         pause_s = min(_LAST_PAUSE_S, _FIRST_PAUSE_S * 2**self._attempts)
         self._attempts += 1
-        self._keep_state()
+        self._snapshot_state()
         self._heartbeats.set_phase(seen, "waiting", suspects=suspects)
-        self._rest(seen, pause_s)
+        self._wait_for_instructions(seen, pause_s)
 
-    def _fail(self, error: Exception) -> None:
+    def _report_failure(self, error: Exception) -> None:
         # The heartbeat's receiver reports expected errors. Any other error is a bug.
         is_known = isinstance(error, TrilithError)
         logger.log(
@@ -315,25 +319,25 @@ class WorkerLoop:
             error,
             exc_info=None if is_known else error,
         )
-        self._standstill = ("failed", error)
+        self._stop_reason = ("failed", error)
 
-    def nudge(self) -> None:
+    def request_heartbeat(self) -> None:
         """Send a heartbeat now to fetch the coordinator's latest instructions. Thread-safe."""
-        self._heartbeats.nudge()
+        self._heartbeats.request_heartbeat()
 
     @property
-    def desired(self) -> DesiredWorkerState | None:
+    def desired_state(self) -> DesiredWorkerState | None:
         """The coordinator's latest instructions for this worker. Thread-safe."""
-        return self._heartbeats.desired
+        return self._heartbeats.desired_state
 
-    def _interruption(
+    def _check_interruption(
         self, desired: DesiredWorkerState, stop: threading.Event
     ) -> Interruption | None:
         """Report progress between batches, and return the reason to interrupt training, if any."""
         self._report_progress()
         if stop.is_set():
             return "land"
-        now = self._heartbeats.desired
+        now = self._heartbeats.desired_state
         if now is desired or now is self._unchanged:
             return None
         now = self._desired_state(stop)
@@ -354,21 +358,21 @@ class WorkerLoop:
         if stream is None or stream.batches == self._reported_batches:
             return
         if self._clock.monotonic_s() - self._state_at_s >= self._settings.state_every_s:
-            self._keep_state()
+            self._snapshot_state()
         elif stream.batches >= self._counted_batches + _COUNT_EVERY:
             self._counted_batches = stream.batches
-            self._heartbeats.count(stream.ledger.examples, stream.event_ts_us)
+            self._heartbeats.set_progress(stream.ledger.examples, stream.event_ts_us)
 
-    def _keep_state(self) -> None:
+    def _snapshot_state(self) -> None:
         stream = self._stream
         if stream is None or stream.batches == self._reported_batches:
             return
         self._state_at_s = self._clock.monotonic_s()
         self._reported_batches = stream.batches
-        self._heartbeats.count(stream.ledger.examples, stream.event_ts_us)
-        observed = None if self._observer is None else self._observer.observed()
-        self._heartbeats.keep(stream.state, stream.counted, observed)
+        self._heartbeats.set_progress(stream.ledger.examples, stream.event_ts_us)
+        observed = None if self._observer is None else self._observer.snapshot()
+        self._heartbeats.set_reported_state(stream.state, stream.counted_positions, observed)
 
 
-def _nothing(assignment: Assignment) -> Assignment:
+def _empty_assignment(assignment: Assignment) -> Assignment:
     return replace(assignment, partitions=(), state=None, continues=False)

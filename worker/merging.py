@@ -10,7 +10,7 @@ from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError, WorkerStateError
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.quarantine import QuarantineState, bounded
+from trilith.worker.quarantine import QuarantineState, limit_reasons
 from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
@@ -27,9 +27,9 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
         return states[0] if states else None
     passes = (state.passes for state in states if state.passes)
     return WorkerState(
-        metrics=_metrics([state.metrics for state in states]),
-        quarantine=_quarantine([state.quarantine for state in states]),
-        positions=_furthest(state.positions for state in states),
+        metrics=_merge_metrics([state.metrics for state in states]),
+        quarantine=_merge_quarantines([state.quarantine for state in states]),
+        positions=_max_positions(state.positions for state in states),
         event_ts_us=max(state.event_ts_us for state in states),
         examples=sum(state.examples for state in states),
         counters=summed(TrainingCounters, (state.counters for state in states)),
@@ -38,7 +38,7 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
     )
 
 
-def _metrics(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def _merge_metrics(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     try:
         spec = MetricsSpec.from_dict(states[-1]["spec"])
         merged, part = new_metrics(spec), new_metrics(spec)
@@ -50,7 +50,7 @@ def _metrics(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     return merged.to_dict()
 
 
-def _quarantine(states: Sequence[QuarantineState]) -> QuarantineState:
+def _merge_quarantines(states: Sequence[QuarantineState]) -> QuarantineState:
     reasons: Counter[str] = Counter()
     for state in states:
         reasons.update(state.reasons)
@@ -58,13 +58,13 @@ def _quarantine(states: Sequence[QuarantineState]) -> QuarantineState:
         records=sum(state.records for state in states),
         dropped_batches=sum(state.dropped_batches for state in states),
         dropped_positions=sum(state.dropped_positions for state in states),
-        reasons=bounded(reasons),
-        counted_upto=_furthest(state.counted_upto for state in states),
-        dropped_upto=_furthest(state.dropped_upto for state in states),
+        reasons=limit_reasons(reasons),
+        counted_upto=_max_positions(state.counted_upto for state in states),
+        dropped_upto=_max_positions(state.dropped_upto for state in states),
     )
 
 
-def _furthest(states: Iterable[Mapping[str, int]]) -> dict[str, int]:
+def _max_positions(states: Iterable[Mapping[str, int]]) -> dict[str, int]:
     furthest: dict[str, int] = {}
     for positions in states:
         for partition, position in positions.items():

@@ -8,38 +8,38 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.base.contexts import Closing
+from trilith.base.contexts import CloseOnExit
 from trilith.base.errors import NonFiniteGradientError
 from trilith.model.batch import Inputs
-from trilith.worker.learners import Outcome
-from trilith.worker.step import empty_step, not_finite, step_of, step_without_outliers
+from trilith.worker.learners import BatchOutcome
+from trilith.worker.step import compute_step, empty_step, non_finite_reason, step_without_outliers
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.messages import Pulled, PushReceipt
+    from trilith.ps.messages import PulledWeights, PushReceipt
     from trilith.ps.shard.handle import PendingCall
     from trilith.worker.learners import Ready
-    from trilith.worker.stages import Stages
+    from trilith.worker.stages import StageTimer
     from trilith.worker.step import Compensation, TrainingStep
 
 
 @dataclass(slots=True)
-class _Flight:
+class _InFlightBatch:
     """A batch in the pipeline."""
 
     number: int
     ready: Ready
-    pull: PendingCall[Pulled] | None = None
+    pull: PendingCall[PulledWeights] | None = None
 
 
-class PipelinedLearner(Closing):
+class PipelinedLearner(CloseOnExit):
     """A Learner that overlaps pulls, computation and pushes. Use it as a context manager in one thread.
 
     A batch's pull follows all earlier pushes except the last `staleness`, and at most staleness + 1 pushes
-    are in flight. If another batch is queued, a push waits for the next offer(), advance() or land(), so that
+    are in flight. If another batch is queued, a push waits for the next enqueue(), train_next() or flush(), so that
     it can share a round trip with the next pull. A second thread collects acknowledgments. A partition's
     first push is acknowledged before its second push starts.
 
@@ -56,7 +56,7 @@ class PipelinedLearner(Closing):
         *,
         staleness: int,
         generation: int,
-        stages: Stages,
+        stages: StageTimer,
         compensation: Compensation | None = None,
     ) -> None:
         """Create the learner, which uses `model` exclusively. `generation` is the pushes' fencing token."""
@@ -72,16 +72,16 @@ class PipelinedLearner(Closing):
         self._stages = stages
         self._changed = threading.Condition()
         self._offered = self._acknowledged = 0
-        self._ahead: deque[_Flight] = deque()
-        self._unsent: tuple[_Flight, TrainingStep] | None = None
-        self._flying: deque[tuple[_Flight, TrainingStep]] = deque()
+        self._ahead: deque[_InFlightBatch] = deque()
+        self._unsent: tuple[_InFlightBatch, TrainingStep] | None = None
+        self._in_flight: deque[tuple[_InFlightBatch, TrainingStep]] = deque()
         self._uncollected: deque[PendingCall[PushReceipt]] = deque()
-        self._settled: list[Outcome] = []
+        self._settled: list[BatchOutcome] = []
         # The number of the first pushed batch of each partition.
-        self._first: dict[str, int] = {}
+        self._first_batches: dict[str, int] = {}
         self._failure: BaseException | None = None
         self._closed = False
-        self._thread = threading.Thread(target=self._acknowledge, name="pushes", daemon=True)
+        self._thread = threading.Thread(target=self._ack_loop, name="pushes", daemon=True)
         self._thread.start()
 
     @property
@@ -93,33 +93,37 @@ class PipelinedLearner(Closing):
     def has_next(self) -> bool:
         return bool(self._ahead)
 
-    def offer(self, ready: Ready) -> None:
+    def enqueue(self, ready: Ready) -> None:
         """Queue the next batch and start its pull. Requires that the queue is not full."""
-        flight = _Flight(self._offered, ready)
+        flight = _InFlightBatch(self._offered, ready)
         self._ahead.append(flight)
         self._offered += 1
-        with self._noting_failure(), self._stages.spent_on("push"), self._client.bundled():
-            self._send()
+        with (
+            self._capture_failure(),
+            self._stages.measure("push"),
+            self._client.coalesce_requests(),
+        ):
+            self._start_push()
             if ready.prepared.batch.size:
                 fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
                 flight.pull = self._client.begin_pull(fids, dense=True)
 
-    def advance(self) -> None:
+    def train_next(self) -> None:
         """Wait for the next batch's rows, and compute its push. Requires `has_next`."""
-        with self._noting_failure():
-            with self._stages.spent_on("push"):
-                self._send()
-            with self._stages.spent_on("pull"):
+        with self._capture_failure():
+            with self._stages.measure("push"):
+                self._start_push()
+            with self._stages.measure("pull"):
                 flight = self._ahead.popleft()
                 self._wait_for_acknowledgments(flight.number - self._staleness)
                 pulled = None if flight.pull is None else flight.pull.result()
-            with self._stages.spent_on("compute"):
-                self._unsent = flight, self._compute(flight.ready, pulled)
+            with self._stages.measure("compute"):
+                self._unsent = flight, self._compute_step(flight.ready, pulled)
             if not self._ahead:
-                with self._stages.spent_on("push"):
-                    self._send()
+                with self._stages.measure("push"):
+                    self._start_push()
 
-    def collect(self) -> list[Outcome]:
+    def collect(self) -> list[BatchOutcome]:
         """Return the newly acknowledged outcomes in order. Once none remain, raise any pending error."""
         with self._changed:
             settled, self._settled = self._settled, []
@@ -127,26 +131,26 @@ class PipelinedLearner(Closing):
                 self._raise_failure()
             return settled
 
-    def land(self) -> None:
-        with self._noting_failure(), self._stages.spent_on("push"):
-            self._send()
+    def flush(self) -> None:
+        with self._capture_failure(), self._stages.measure("push"):
+            self._start_push()
             self._wait_for_acknowledgments(self._offered - len(self._ahead))
 
-    def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
+    def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
         """Stop calling the shards. Return the uncollected batch results as (acknowledged, unacknowledged)."""
         with self._changed:
             self._closed = True
             settled, self._settled = self._settled, []
             doubtful = [
-                Outcome.of(flight.ready.prepared, step.learned(applied=True))
-                for flight, step in self._flying
+                BatchOutcome.from_result(flight.ready.prepared, step.to_result(applied=True))
+                for flight, step in self._in_flight
             ]
             self._ahead.clear()
-            self._flying.clear()
+            self._in_flight.clear()
             self._changed.notify_all()
         return settled, doubtful
 
-    def sweep(self, deadline_s: float) -> bool:
+    def wait_closed(self, deadline_s: float) -> bool:
         self._thread.join(deadline_s)
         return not self._thread.is_alive()
 
@@ -155,58 +159,62 @@ class PipelinedLearner(Closing):
             self._changed.wait_for(lambda: self._acknowledged >= pushes or self._failure)
             self._raise_failure()
 
-    def _compute(self, ready: Ready, pulled: Pulled | None) -> TrainingStep:
+    def _compute_step(self, ready: Ready, pulled: PulledWeights | None) -> TrainingStep:
         if pulled is None:
             return empty_step(ready.prepared.batch)
         batch, lookups = ready.prepared.batch, ready.lookups
-        step = step_of(self._model, batch, lookups, pulled.rows, pulled.dense)
+        step = compute_step(self._model, batch, lookups, pulled.rows, pulled.dense)
         # Check here, because a rejected push also fails the pushes sent after it.
         try:
             step.check()
         except NonFiniteGradientError as error:
             inputs = Inputs(batch, lookups, pulled.rows, pulled.dense)
-            step = step_without_outliers(self._model, inputs, not_finite(error))
+            step = step_without_outliers(self._model, inputs, non_finite_reason(error))
         if self._compensation is None:
             return step
-        return self._compensation.applied_to(step, ready.prepared, pulled)
+        return self._compensation.apply_to(step, ready.prepared, pulled)
 
-    def _send(self) -> None:
+    def _start_push(self) -> None:
         """Start the push of the last computed batch, unless it has started."""
         if self._unsent is None:
             return
         (flight, step), self._unsent = self._unsent, None
         # A shard accepts any span as a partition's first, so it would not notice if the first push were lost
         # and the second arrived. After the first push, it rejects gaps.
-        firsts = [self._first.setdefault(span.partition, flight.number) for span in step.spans]
+        firsts = [
+            self._first_batches.setdefault(span.partition, flight.number) for span in step.spans
+        ]
         first = max((number for number in firsts if number != flight.number), default=-1)
         self._wait_for_acknowledgments(first + 1)
         # Record it before the call, because even a failed call may have reached some shards.
-        self._flying.append((flight, step))
-        push = self._client.begin_push(step.push(self._generation, flight.ready.state))
+        self._in_flight.append((flight, step))
+        push = self._client.begin_push(step.to_push(self._generation, flight.ready.state))
         with self._changed:
             self._uncollected.append(push)
             self._changed.notify_all()
 
-    def _settle(self, receipt: PushReceipt) -> None:
+    def _on_push_acknowledged(self, receipt: PushReceipt) -> None:
         with self._changed:
             if self._closed or self._failure is not None:
                 return
-            flight, step = self._flying.popleft()
+            flight, step = self._in_flight.popleft()
             self._acknowledged += 1
             self._settled.append(
-                Outcome.of(flight.ready.prepared, step.learned(applied=receipt.applied))
+                BatchOutcome.from_result(
+                    flight.ready.prepared, step.to_result(applied=receipt.applied)
+                )
             )
             self._changed.notify_all()
 
-    def _acknowledge(self) -> None:
+    def _ack_loop(self) -> None:
         """Wait for each push's acknowledgment in order. Runs in the background thread.
 
         The thread collects every started push, even after an error or close().
         """
         while self._wait_for_push():
             # The error is stored, and raised in the training thread.
-            with suppress(BaseException), self._noting_failure():
-                self._settle(self._uncollected.popleft().result())
+            with suppress(BaseException), self._capture_failure():
+                self._on_push_acknowledged(self._uncollected.popleft().result())
 
     def _wait_for_push(self) -> bool:
         """Wait for a push to collect. Return False if no more will come."""
@@ -215,7 +223,7 @@ class PipelinedLearner(Closing):
             return bool(self._uncollected)
 
     @contextmanager
-    def _noting_failure(self) -> Iterator[None]:
+    def _capture_failure(self) -> Iterator[None]:
         try:
             yield
         except BaseException as error:

@@ -23,7 +23,7 @@ _MAX_REASONS = 200
 OTHER_REASONS = "(other reasons)"
 
 
-class _Marks(NamedTuple):
+class _WrittenOffsets(NamedTuple):
     """The offsets, by partition, up to which the dead-letter file lists rejected records and batches."""
 
     records: dict[str, int]
@@ -86,10 +86,10 @@ class Quarantine:
         self._counted_upto: dict[str, int] = {}
         self._dropped_upto: dict[str, int] = {}
         # The positions that the file covers. A restored state may be behind them.
-        self._written = _Marks({}, {})
-        self._torn = False
+        self._written = _WrittenOffsets({}, {})
+        self._has_torn_line = False
         if self._path is not None:
-            self._load(self._path)
+            self._load_dead_letters(self._path)
 
     @property
     def reasons(self) -> Mapping[str, int]:
@@ -116,7 +116,7 @@ class Quarantine:
         self._counted_upto = dict(state.counted_upto)
         self._dropped_upto = dict(state.dropped_upto)
 
-    def forget(self, partition: str) -> None:
+    def drop_partition(self, partition: str) -> None:
         """Drop a partition's offsets, but not its counts."""
         self._counted_upto.pop(partition, None)
         self._dropped_upto.pop(partition, None)
@@ -124,15 +124,15 @@ class Quarantine:
     def add(self, rejected: Iterable[RejectedRecord]) -> int:
         """Count and write one batch's rejected records, and return how many were new."""
         ordered = sorted(rejected, key=lambda r: (r.partition, r.offset))
-        new = [r for r in ordered if self._count(r.partition, r.offset, r.reason)]
+        new = [r for r in ordered if self._count_record(r.partition, r.offset, r.reason)]
         marks = self._written.records
-        self._write(
+        self._write_dead_letters(
             [
                 _Line(
                     marks,
                     r.partition,
                     r.offset + 1,
-                    _json(
+                    _to_json(
                         partition=r.partition,
                         offset=r.offset,
                         reason=r.reason,
@@ -154,11 +154,11 @@ class Quarantine:
         if first.begin >= marks.get(first.partition, 0):
             parts = [asdict(span) for span in spans]
             more = {"and": parts[1:]} if parts[1:] else {}
-            text = _json(**parts[0], **more, reason=reason)
-            self._write([_Line(marks, first.partition, first.end, text)])
+            text = _to_json(**parts[0], **more, reason=reason)
+            self._write_dead_letters([_Line(marks, first.partition, first.end, text)])
         return True
 
-    def _count(self, partition: str, offset: int, reason: str) -> bool:
+    def _count_record(self, partition: str, offset: int, reason: str) -> bool:
         if offset < self._counted_upto.get(partition, 0):
             return False
         self._counted_upto[partition] = offset + 1
@@ -180,10 +180,10 @@ class Quarantine:
             reason = OTHER_REASONS
         self._reasons[reason] += 1
 
-    def _write(self, lines: Sequence[_Line]) -> None:
+    def _write_dead_letters(self, lines: Sequence[_Line]) -> None:
         if self._path is None or not lines:
             return
-        data = ("\n" if self._torn else "").encode()
+        data = ("\n" if self._has_torn_line else "").encode()
         written = 0
         for line in lines:
             # A lone surrogate has no UTF-8 encoding, and its backslash escape is valid JSON.
@@ -200,16 +200,16 @@ class Quarantine:
             with self._path.open("ab") as file:
                 file.write(data)
         except OSError as error:
-            self._failed("write", error)
+            self._record_file_error("write", error)
             self.unwritten += written
-            self._torn = True  # a part of a line may have been written
+            self._has_torn_line = True  # a part of a line may have been written
             return
-        self._torn = False
+        self._has_torn_line = False
         self._n_bytes += len(data)
         for line in lines[:written]:
             line.marks[line.partition] = line.upto
 
-    def _failed(self, what: str, error: OSError) -> None:
+    def _record_file_error(self, what: str, error: OSError) -> None:
         if self.write_errors == 0:
             _log.error(
                 "cannot %s the dead-letter file %s: %s; rejected records are counted but not written. "
@@ -220,24 +220,24 @@ class Quarantine:
             )
         self.write_errors += 1
 
-    def _load(self, path: Path) -> None:
+    def _load_dead_letters(self, path: Path) -> None:
         try:
             if not path.exists():
                 return
             with path.open("rb") as file:
                 for line in file:
                     self._n_bytes += len(line)
-                    self._torn = not line.endswith(b"\n")
+                    self._has_torn_line = not line.endswith(b"\n")
                     self._load_line(line)
         except OSError as error:
-            self._failed("read", error)
+            self._record_file_error("read", error)
 
     def _load_line(self, line: bytes) -> None:
         try:
             entry = json.loads(line)
             partition, reason = str(entry["partition"]), str(entry["reason"])
             if "offset" in entry:
-                if self._count(partition, int(entry["offset"]), reason):
+                if self._count_record(partition, int(entry["offset"]), reason):
                     self._written.records[partition] = int(entry["offset"]) + 1
                 return
             spans = tuple(
@@ -250,7 +250,7 @@ class Quarantine:
             _log.warning("ignoring an incomplete line in the dead-letter file %s", self._path)
 
 
-def bounded(reasons: Counter[str]) -> dict[str, int]:
+def limit_reasons(reasons: Counter[str]) -> dict[str, int]:
     """Return the counts by reason, summing the rarest under OTHER_REASONS if there are too many."""
     if len(reasons) <= _MAX_REASONS:
         return dict(reasons)
@@ -260,5 +260,5 @@ def bounded(reasons: Counter[str]) -> dict[str, int]:
     return {**counts, OTHER_REASONS: reasons.total() - sum(counts.values())}
 
 
-def _json(**entry: Any) -> str:
+def _to_json(**entry: Any) -> str:
     return json.dumps(entry, ensure_ascii=False)

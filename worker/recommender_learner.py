@@ -11,16 +11,16 @@ import numpy as np
 
 from trilith.model.fids import is_anonymous
 from trilith.model.recommender.clicks import CLICKS
-from trilith.model.recommender.guests import logins_of
+from trilith.model.recommender.guests import login_changes
 from trilith.model.recommender.impressions import CLICK
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
 from trilith.model.recommender.tables import HALF_LIVES_S
-from trilith.model.recommender.updates import changes_of, hidden_in
+from trilith.model.recommender.updates import compute_batch_changes, hiding_changes
 from trilith.ps.messages import Origin, RowGradients
 from trilith.worker.feed import click_step, feed_updates
-from trilith.worker.learners import ForwardingLearner, Outcome, SynchronousLearner
+from trilith.worker.learners import BatchOutcome, ForwardingLearner, SynchronousLearner
 from trilith.worker.metrics.retrieval import RetrievalSample
-from trilith.worker.step import BatchState, empty_step, names_of
+from trilith.worker.step import BatchState, empty_step, name_updates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -28,15 +28,15 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Pull
-    from trilith.model.models.recommender import Recommending
-    from trilith.model.recommender.retrieval import Retrieved
-    from trilith.model.recommender.updates import Changes
+    from trilith.model.models.recommender import RecommenderCore
+    from trilith.model.recommender.retrieval import RetrievedCandidates
+    from trilith.model.recommender.updates import BatchChanges
     from trilith.ps.client import RoutingClient
-    from trilith.ps.messages import Pulled, StateUpdate
+    from trilith.ps.messages import PulledWeights, StateUpdate
     from trilith.worker.learners import Learner, Ready
-    from trilith.worker.stages import Stages
+    from trilith.worker.stages import StageTimer
     from trilith.worker.step import BatchResult, TrainingStep
-    from trilith.worker.stream.preparation import CountedExamples, Prepared
+    from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
 
 # A request costs as much as counting ten events. The share of events that become requests is 1 for this many
 # events, and then falls in inverse proportion, down to the first _LEAST_REQUESTS events of each batch.
@@ -45,108 +45,115 @@ _ALL_EVENTS, _LEAST_REQUESTS = 8_000, 16
 _ADDED_STEPS = 16
 
 
-class _Planned(NamedTuple):
+class _PlannedStep(NamedTuple):
     step: TrainingStep
     updates: dict[str, StateUpdate]
     sample: RetrievalSample | None
 
 
 class RecommenderLearner(SynchronousLearner):
-    """A learner that pushes what planning() computes. Planning reads state, so it must precede the alignment."""
+    """A learner that pushes what with_planning() computes. Planning reads state, so it must precede the alignment."""
 
     needs_lookups = False
 
     def __init__(
-        self, model: Recommending, client: RoutingClient, generation: int, stages: Stages, k: int
+        self,
+        model: RecommenderCore,
+        client: RoutingClient,
+        generation: int,
+        stages: StageTimer,
+        k: int,
     ) -> None:
         """Create the learner, which uses `model` exclusively. The metrics are those of the top `k`."""
         super().__init__(generation, stages)
         self._options, self._retrieval, self._table = model.options, model.retrieval, model.table
         self._client, self._k = client, k
         self._popular_hits = np.zeros(len(HALF_LIVES_S), np.int64)
-        self._planned: deque[_Planned] = deque()
+        self._planned: deque[_PlannedStep] = deque()
 
-    def planning(self, learner: Learner) -> Learner:
+    def with_planning(self, learner: Learner) -> Learner:
         """Wrap this learner, or a wrapper of it, so that each batch is planned when it is offered."""
-        return _Planning(learner, self)
+        return _PlanningLearner(learner, self)
 
     def plan(self, ready: Ready) -> None:
         """Read the state that a batch needs, and compute its push."""
         prepared = ready.prepared
         if not prepared.batch.size and (prepared.seen is None or self._retrieval.clicks is None):
-            self._planned.append(_Planned(empty_step(prepared.batch), {}, sample=None))
+            self._planned.append(_PlannedStep(empty_step(prepared.batch), {}, sample=None))
             return
-        with self._stages.spent_on("compute"):
-            self._planned.append(self._plan(prepared))
+        with self._stages.measure("compute"):
+            self._planned.append(self._plan_step(prepared))
 
-    def _plan(self, prepared: Prepared) -> _Planned:
+    def _plan_step(self, prepared: PreparedBatch) -> _PlannedStep:
         batch, seen, retrieval = prepared.batch, prepared.seen, self._retrieval
         pulled = self._client.begin_pull({}, dense=True).result()
         step = replace(
-            empty_step(batch), probabilities=np.zeros(batch.size, np.float32), names=names_of(batch)
+            empty_step(batch),
+            probabilities=np.zeros(batch.size, np.float32),
+            names=name_updates(batch),
         )
         if retrieval.clicks is None:
-            return self._counted(step, batch, seen=None, pulled=pulled)
-        users, guests, items = self._ids(batch)
+            return self._count_and_train(step, batch, seen=None, pulled=pulled)
+        users, guests, items = self._user_guest_item_ids(batch)
         users = users if guests is None else np.where(is_anonymous(users), guests, users)
         found = click_step(retrieval, prepared, users, items, pulled.dense, self._client.pull)
         step = replace(step, probabilities=found[0], dense=found[1])
         if seen is None or not seen.batch.size:
-            return _Planned(step, {}, sample=None)
+            return _PlannedStep(step, {}, sample=None)
         newest_us = max(step.event_ts_us, int(seen.batch.event_ts_us.max()))
-        return self._counted(replace(step, event_ts_us=newest_us), seen.batch, seen, pulled)
+        return self._count_and_train(replace(step, event_ts_us=newest_us), seen.batch, seen, pulled)
 
-    def _ids(self, batch: Batch) -> tuple[U64, U64 | None, U64]:
+    def _user_guest_item_ids(self, batch: Batch) -> tuple[U64, U64 | None, U64]:
         """Return a batch's users, its guests if the model has any, and its items."""
         columns, options = batch.columns, self._options
         guests = None if options.guest is None else columns[options.guest].fids
         return columns[options.user].fids, guests, columns[options.item].fids
 
-    def _counted(
-        self, step: TrainingStep, batch: Batch, seen: CountedExamples | None, pulled: Pulled
-    ) -> _Planned:
+    def _count_and_train(
+        self, step: TrainingStep, batch: Batch, seen: CountedExamples | None, pulled: PulledWeights
+    ) -> _PlannedStep:
         """Add the counts of a batch to a step, and train the ranker on its events. A feed counts `seen`."""
-        users, guests, items = self._ids(batch)
-        trained = self._retrieval.events(self._client.pull)
+        users, guests, items = self._user_guest_item_ids(batch)
+        trained = self._retrieval.total_event_weight(self._client.pull)
         sampled = max(_LEAST_REQUESTS, math.ceil(batch.size * _ALL_EVENTS / max(trained, 1)))
         state = self._retrieval.state
         pull: Pull = self._client.pull
-        others = [hidden_in(state, batch, users, guests, items, pull)] if state.hides else []
+        others = [hiding_changes(state, batch, users, guests, items, pull)] if state.hides else []
         if guests is not None:
-            others.append(logins := logins_of(state, batch, users, guests, items, pull))
-            users, pull = logins.owners, logins.applied(pull)
-        changes = changes_of(self._retrieval, batch, users, items, sampled, pull)
+            others.append(logins := login_changes(state, batch, users, guests, items, pull))
+            users, pull = logins.owners, logins.wrap_pull(pull)
+        changes = compute_batch_changes(self._retrieval, batch, users, items, sampled, pull)
         updates = changes.updates
         for other in others:
-            updates = other.before(updates)
+            updates = other.prepend_to(updates)
         if seen is not None:
             updates |= feed_updates(self._retrieval, seen, users, guests, items, self._client.pull)
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         counted = RowGradients(fids, -counts[:, None].astype(np.float32), counts.astype(np.uint32))
         step = replace(step, rows={self._table: counted})
         if not len(changes.rows):
-            return _Planned(step, updates, sample=None)
+            return _PlannedStep(step, updates, sample=None)
         before = pulled.dense[RANKER]
         after = before.copy()
-        sample = self._train({**pulled.dense, RANKER: after}, batch, changes, items)
+        sample = self._train_ranker({**pulled.dense, RANKER: after}, batch, changes, items)
         if seen is not None and seen.learned is not None:
             rows = np.flatnonzero(seen.learned >= 0)
             rows = rows[np.argsort(seen.learned[rows])]
-            sample = sample.among(seen.learned[rows])
+            sample = sample.subset(seen.learned[rows])
             sample = sample._replace(rows=rows[sample.rows])
         weight = min(len(changes.rows) / (STEP_REQUESTS * _ADDED_STEPS), 1.0)
         change = {**step.dense, RANKER: (before - after) / np.float32(weight)}
         step = replace(step, dense=change, origin=Origin(pulled.versions, weight, 1))
-        return _Planned(step, updates, sample)
+        return _PlannedStep(step, updates, sample)
 
-    def _train(
-        self, dense: Mapping[str, F32], batch: Batch, changes: Changes, items: U64
+    def _train_ranker(
+        self, dense: Mapping[str, F32], batch: Batch, changes: BatchChanges, items: U64
     ) -> RetrievalSample:
         """Train the ranker in place on the batch's requests, and return what the model would have recommended."""
         assert batch.labels is not None  # noqa: S101  # it is a training batch
         retrieval, wanted, pull = self._retrieval, changes.wanted, self._client.pull
-        contexts = retrieval.state.contexts_in(batch)[changes.rows]
-        requests = retrieval.in_feed(changes.requests, contexts, pull)
+        contexts = retrieval.state.context_fids(batch)[changes.rows]
+        requests = retrieval.with_feed_inputs(changes.requests, contexts, pull)
         found = retrieval.retrieve(requests, self._k, pull)
         listed, targets = found.listed, np.full(len(requests), -1)
         hits = np.flatnonzero(listed.items == wanted[listed.requests])
@@ -157,14 +164,14 @@ class RecommenderLearner(SynchronousLearner):
             scores = retrieval.clicks.logits(dense[CLICKS], retrieval.click_inputs(found, scores))
             # A feed would always find the items that it has shown itself.
             own = own & np.isnan(batch.impressions[changes.rows, CLICK])
-        top, popular = self._top(found, scores), self._popular(found, targets)
+        top, popular = self._model_top_k(found, scores), self._popular_top_k(found, targets)
         rows = changes.rows[own]
         return RetrievalSample(rows, items[rows], top[own], popular[own], changes.weight, items)
 
-    def _popular(self, found: Retrieved, targets: I64) -> U64:
+    def _popular_top_k(self, found: RetrievedCandidates, targets: I64) -> U64:
         """Return the baseline's top k: the most popular items at the half-life that has had the most hits."""
         shares, offsets = found.popularity, found.listed.offsets
-        top = self._top(found, shares[self._popular_hits.argmax()])
+        top = self._model_top_k(found, shares[self._popular_hits.argmax()])
         if (is_found := targets >= 0).any():
             wanted = np.repeat(shares[:, targets], np.diff(offsets), axis=1)
             ahead = np.cumsum(shares >= wanted, axis=1, dtype=np.int32)
@@ -172,7 +179,7 @@ class RecommenderLearner(SynchronousLearner):
             self._popular_hits += (ahead[:, is_found] <= self._k).sum(axis=1)
         return top
 
-    def _top(self, found: Retrieved, scores: F32) -> U64:
+    def _model_top_k(self, found: RetrievedCandidates, scores: F32) -> U64:
         """Return the feature IDs of each request's k candidates with the highest scores, padded with 0."""
         listed, k = found.listed, self._k
         lengths = np.diff(listed.offsets)
@@ -187,22 +194,22 @@ class RecommenderLearner(SynchronousLearner):
         top[is_there] = self._retrieval.state.item_fids(listed.items[at])
         return top
 
-    def _learn(self, ready: Ready) -> BatchResult:
+    def _train_batch(self, ready: Ready) -> BatchResult:
         step, updates, sample = self._planned.popleft()
         state = BatchState({**ready.state.updates, **updates}, ready.state.event_ts_us)
-        result = replace(step.learned(applied=True), retrieval=sample, gradients=None)
+        result = replace(step.to_result(applied=True), retrieval=sample, gradients=None)
         # Even if the call fails, it may have reached some shards.
-        self._in_doubt = Outcome(ready.prepared, result)
-        with self._stages.spent_on("push"):
-            receipt = self._client.push(step.push(self._generation, state))
-        return result if receipt.applied else step.learned(applied=False)
+        self._in_doubt = BatchOutcome(ready.prepared, result)
+        with self._stages.measure("push"):
+            receipt = self._client.push(step.to_push(self._generation, state))
+        return result if receipt.applied else step.to_result(applied=False)
 
 
-class _Planning(ForwardingLearner):
+class _PlanningLearner(ForwardingLearner):
     def __init__(self, learner: Learner, planner: RecommenderLearner) -> None:
         super().__init__(learner)
         self._planner = planner
 
-    def offer(self, ready: Ready) -> None:
+    def enqueue(self, ready: Ready) -> None:
         self._planner.plan(ready)
-        self._learner.offer(ready)
+        self._learner.enqueue(ready)

@@ -16,7 +16,7 @@ import numpy as np
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import is_anonymous
 from trilith.ps.client import RoutingClient
-from trilith.worker.learners import ForwardingLearner, Outcome
+from trilith.worker.learners import BatchOutcome, ForwardingLearner
 from trilith.worker.metrics.retrieval import RetrievalSample
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, U64, Bool
     from trilith.model.batch import Batch
     from trilith.worker.learners import Learner, Ready
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 # The budget, in units of the cost of training on one example: a share of all examples, and an allowance that
 # grows with the square root of the first examples, so that a short run has a sample too.
@@ -43,7 +43,7 @@ _MOST_WAITING, _MOST_BATCHES = 1 << 18, 1 << 12
 _COMPARED = 256
 
 
-class _Recommended(NamedTuple):
+class _Recommendations(NamedTuple):
     """The answers to m requests.
 
     top: Each request's top k feature IDs, uint64[m, k], padded with 0.
@@ -69,7 +69,7 @@ class Recommends(Protocol):
     ) -> tuple[U64, Sequence[U64], U64]:
         """Rank `items` for the contexts of the examples `rows`. `slates` is each example's slate number.
 
-        Returns the fields of _Recommended.
+        Returns the fields of _Recommendations.
         """
         ...
 
@@ -81,7 +81,7 @@ class SeenItems:
     """
 
     def __init__(self, k: int, most: int = _MOST_ITEMS) -> None:
-        self._k, self._most = k, most
+        self._k, self._max_items = k, most
         self._lookups = LookupBuilder({})
         self._fids: U64 = np.empty(0, np.uint64)
         self._counts: F64 = np.empty((len(_HALF_LIVES), 0))
@@ -97,26 +97,26 @@ class SeenItems:
         self._waiting.append((items, positive))
         self._n_waiting += len(items)
         if self._n_waiting >= _MOST_WAITING or len(self._waiting) >= _MOST_BATCHES:
-            self._count()
+            self._flush_counts()
 
     def fids(self) -> U64:
-        self._count()
+        self._flush_counts()
         return self._fids
 
-    def popular(self, among: U64, excluded: Sequence[U64]) -> U64:
+    def most_popular(self, among: U64, excluded: Sequence[U64]) -> U64:
         """Return the k most popular of the items `among` for each list of excluded items, padded with 0."""
-        self._count()
+        self._flush_counts()
         counts = self._counts[np.argmax(self._hits)]
         if len(among) < len(self._fids):
             counts = counts * np.isin(self._fids, among)
-        best = self._fids[_largest(counts, self._k + max(map(len, excluded)))]
+        best = self._fids[_top_k_indices(counts, self._k + max(map(len, excluded)))]
         top = np.zeros((len(excluded), self._k), np.uint64)
         for row, had in zip(top, excluded, strict=True):
             own = best[(best[:, None] != had).all(axis=1)][: self._k]
             row[: len(own)] = own
         return top
 
-    def _count(self) -> None:
+    def _flush_counts(self) -> None:
         if not self._waiting:
             return
         items, positive = (np.concatenate(parts) for parts in zip(*self._waiting, strict=True))
@@ -128,18 +128,18 @@ class SeenItems:
         ages = np.arange(len(events))[::-1]
         counts = np.zeros((len(_HALF_LIVES), len(fids)))
         for at, half_life in enumerate(_HALF_LIVES):
-            best = _largest(self._counts[at], self._k)
+            best = _top_k_indices(self._counts[at], self._k)
             self._hits[at] += np.count_nonzero(events[:_COMPARED, None] == best)
             counts[at] = np.bincount(events, np.exp2(-ages / half_life), len(fids))
             counts[at, :known] += self._counts[at] * 2 ** (-len(events) / half_life)
-        if len(fids) > self._most:
+        if len(fids) > self._max_items:
             # Among equal counts, the newest items stay.
-            kept = np.sort(np.argsort(counts[-1], kind="stable")[-self._most :])
+            kept = np.sort(np.argsort(counts[-1], kind="stable")[-self._max_items :])
             fids, counts = fids[kept], counts[:, kept]
         self._fids, self._counts = fids, counts
 
 
-def _largest(counts: F64, k: int) -> I64:
+def _top_k_indices(counts: F64, k: int) -> I64:
     """Return the indices of up to k of the largest positive counts, largest first."""
     best = np.argpartition(-counts, k)[:k] if k < len(counts) else np.arange(len(counts))
     best = best[np.argsort(-counts[best], kind="stable")]
@@ -156,12 +156,12 @@ class RetrievalSampler:
         # The positive examples since the last round of requests, which the next round stands for.
         self._events = 0
 
-    def sampling(self, learner: Learner, client: RoutingClient) -> Learner:
+    def wrap_learner(self, learner: Learner, client: RoutingClient) -> Learner:
         """Wrap a learner, so that its results have samples. Its batches must have their stateful features."""
         # A client is not thread-safe, and the learner may have a second thread.
         return _SamplingLearner(learner, self, RoutingClient(client.shards))
 
-    def sample(self, prepared: Prepared, client: RoutingClient) -> RetrievalSample | None:
+    def sample(self, prepared: PreparedBatch, client: RoutingClient) -> RetrievalSample | None:
         """Observe a batch that is about to be trained on, and return its sample if it has one."""
         batch, size = prepared.batch, prepared.batch.size - prepared.replayed
         for fids in () if prepared.updates is None else prepared.updates.items.values():
@@ -175,37 +175,39 @@ class RetrievalSampler:
         self._examples += size
         self._events += int(np.count_nonzero(positive))
         found = None
-        if (requests := self._affordable()) and positive.any():
+        if (requests := self._affordable_requests()) and positive.any():
             rows = np.flatnonzero(positive & ~is_anonymous(items))
-            found = self._requested(prepared, client, rows, requests) if len(rows) else None
+            found = (
+                self._run_sample_requests(prepared, client, rows, requests) if len(rows) else None
+            )
         self._items.add(items, positive)
         return found
 
     @property
-    def _per_request(self) -> float:
+    def _request_cost(self) -> float:
         return _PER_REQUEST + _PER_ITEM * min(self._recommender.shortlist, len(self._items))
 
-    def _affordable(self) -> int:
+    def _affordable_requests(self) -> int:
         """Return the size of a round of requests, or 0 if the budget does not allow one yet."""
         of_items = _PER_ROUND + _PER_ITEM * len(self._items)
-        requests = min(max(round(of_items / self._per_request), _LEAST_REQUESTS), _MOST_REQUESTS)
+        requests = min(max(round(of_items / self._request_cost), _LEAST_REQUESTS), _MOST_REQUESTS)
         allowance = _ALLOWANCE * math.sqrt(min(self._examples, _FIRST_EXAMPLES))
         left = _SHARE * self._examples + allowance - self._spent
-        return requests if left >= of_items + requests * self._per_request else 0
+        return requests if left >= of_items + requests * self._request_cost else 0
 
-    def _requested(
-        self, prepared: Prepared, client: RoutingClient, rows: I64, requests: int
+    def _run_sample_requests(
+        self, prepared: PreparedBatch, client: RoutingClient, rows: I64, requests: int
     ) -> RetrievalSample:
         batch, items = prepared.batch, self._items.fids()
         if len(rows) > requests:
             rows = rows[(2 * np.arange(requests) + 1) * len(rows) // (2 * requests)]
-        found = _Recommended(
+        found = _Recommendations(
             *self._recommender.recommend(client, batch, prepared.slates, rows, items, self._k)
         )
-        self._spent += _PER_ROUND + _PER_ITEM * len(items) + self._per_request * len(rows)
+        self._spent += _PER_ROUND + _PER_ITEM * len(items) + self._request_cost * len(rows)
         weight, self._events = self._events / len(rows), 0
         wanted = batch.columns[self._recommender.item].fids[rows]
-        popular = self._items.popular(found.items, found.excluded)
+        popular = self._items.most_popular(found.items, found.excluded)
         # An event whose item Recommend excludes for its user tests nothing.
         own = np.array([item not in had for item, had in zip(wanted, found.excluded, strict=True)])
         return RetrievalSample(
@@ -219,21 +221,21 @@ class _SamplingLearner(ForwardingLearner):
         self._sampler, self._client = sampler, client
         self._samples: deque[RetrievalSample | None] = deque()
 
-    def offer(self, ready: Ready) -> None:
+    def enqueue(self, ready: Ready) -> None:
         self._samples.append(self._sampler.sample(ready.prepared, self._client))
-        self._learner.offer(ready)
+        self._learner.enqueue(ready)
 
-    def collect(self) -> Sequence[Outcome]:
-        return self._with_samples(self._learner.collect())
+    def collect(self) -> Sequence[BatchOutcome]:
+        return self._attach_samples(self._learner.collect())
 
-    def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
+    def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
         settled, doubtful = self._learner.close()
-        return self._with_samples(settled), self._with_samples(doubtful)
+        return self._attach_samples(settled), self._attach_samples(doubtful)
 
-    def _with_samples(self, outcomes: Sequence[Outcome]) -> list[Outcome]:
+    def _attach_samples(self, outcomes: Sequence[BatchOutcome]) -> list[BatchOutcome]:
         return [
             outcome
             if (sample := self._samples.popleft()) is None
-            else Outcome(outcome.prepared, replace(outcome.learned, retrieval=sample))
+            else BatchOutcome(outcome.prepared, replace(outcome.learned, retrieval=sample))
             for outcome in outcomes
         ]

@@ -59,13 +59,13 @@ class ServedValues:
         for first in range(span.begin - span.begin % SEGMENT_RECORDS, span.end, SEGMENT_RECORDS):
             begin, end = max(span.begin, first), min(span.end, first + SEGMENT_RECORDS)
             own = slice(*np.searchsorted(offsets, (begin, end)).tolist())
-            file = self._file(span.partition, first // SEGMENT_RECORDS)
+            file = self._segment_path(span.partition, first // SEGMENT_RECORDS)
             if not file.parent.exists():
                 file.parent.mkdir(parents=True, exist_ok=True)
             self._folder.mark_needed(span.partition, first // SEGMENT_RECORDS)
             with os.fdopen(os.open(file, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as out:
                 at = max(SEGMENT_RECORDS, -(-out.seek(0, os.SEEK_END) // _WORD))
-                words = self._words(batch.part(own, ()), offsets[own] - first, at)
+                words = self._encode_batch(batch.slice(own, ()), offsets[own] - first, at)
                 index = np.full(end - begin, _DROPPED, np.uint32)
                 records, rows = np.unique(offsets[own], return_index=True)
                 index[records - begin] = at + rows * self._width
@@ -76,7 +76,7 @@ class ServedValues:
     def find(self, partition: str, offsets: I64) -> tuple[Bool, Bool]:
         """Return masks of the records whose values are saved, and of those that were dropped when shown."""
         is_saved, is_dropped = np.zeros((2, len(offsets)), np.bool_)
-        for own, records, words in self._segments(partition, offsets):
+        for own, records, words in self._iter_segments(partition, offsets):
             starts = words[records].astype(np.int64)
             # After a power failure, the index may point to a row that was never written.
             is_within = (starts > _DROPPED) & (starts + self._width <= len(words))
@@ -84,11 +84,13 @@ class ServedValues:
             is_dropped[own] = starts == _DROPPED
         return is_saved, is_dropped
 
-    def restored(self, batch: Batch, rows: I64, partition: str, offsets: I64, items: I64) -> Batch:
+    def restore_into(
+        self, batch: Batch, rows: I64, partition: str, offsets: I64, items: I64
+    ) -> Batch:
         """Return the batch with the saved values in `rows`. `items` is each row's index in its record."""
         assert batch.served is not None  # noqa: S101  # the caller has allocated it
         served, dense, columns = batch.served.copy(), batch.dense.copy(), dict(batch.columns)
-        for own, records, words in self._segments(partition, offsets):
+        for own, records, words in self._iter_segments(partition, offsets):
             starts = words[records] + items[own] * self._width
             found = words[starts[:, None] + np.arange(self._width)]
             served.reshape(batch.size, -1)[rows[own]] = found[:, self._served].view(np.float32)
@@ -96,12 +98,12 @@ class ServedValues:
             chosen = np.arange(batch.size)
             chosen[rows[own]] = batch.size + np.arange(len(own))
             for name, at in zip(self._ids, range(self._dense.stop, self._width, 2), strict=True):
-                ids = _ids_at(words, *found[:, at : at + 2].astype(np.int64).T)
+                ids = _decode_ids(words, *found[:, at : at + 2].astype(np.int64).T)
                 ids = FidColumn(ids.fids) if columns[name].offsets is None else ids
-                columns[name] = FidColumn.concatenated([columns[name], ids]).take(chosen)
+                columns[name] = FidColumn.concatenate([columns[name], ids]).take(chosen)
         return replace(batch, served=served, dense=dense, columns=columns)
 
-    def _words(self, batch: Batch, records: I64, at: int) -> U32:
+    def _encode_batch(self, batch: Batch, records: I64, at: int) -> U32:
         """Return the rows of a batch followed by its IDs, to be written at the position `at`."""
         assert batch.served is not None  # noqa: S101  # the caller has predicted
         rows = np.empty((batch.size, self._width), np.uint32)
@@ -118,12 +120,12 @@ class ServedValues:
             at += len(parts[-1])
         return np.concatenate(parts)
 
-    def _segments(self, partition: str, offsets: I64) -> Iterator[tuple[I64, I64, U32]]:
+    def _iter_segments(self, partition: str, offsets: I64) -> Iterator[tuple[I64, I64, U32]]:
         """Yield each existing segment's indices into `offsets`, their record numbers, and its words."""
         numbers, records = np.divmod(offsets, SEGMENT_RECORDS)
         for number in np.unique(numbers).tolist():
             try:
-                file = self._file(partition, number).open("rb")
+                file = self._segment_path(partition, number).open("rb")
             except FileNotFoundError:
                 continue
             with file:
@@ -134,11 +136,11 @@ class ServedValues:
             own = np.flatnonzero((numbers == number) & (records < size))
             yield own, records[own], np.frombuffer(data, np.uint32, size)
 
-    def _file(self, partition: str, segment: int) -> Path:
-        return self._folder.of(partition) / f"{segment}.{self._layout}"
+    def _segment_path(self, partition: str, segment: int) -> Path:
+        return self._folder.partition_folder(partition) / f"{segment}.{self._layout}"
 
 
-def _ids_at(words: U32, starts: I64, counts: I64) -> FidColumn:
+def _decode_ids(words: U32, starts: I64, counts: I64) -> FidColumn:
     ends = np.cumsum(counts)
     places = np.repeat(starts - 2 * (ends - counts), 2 * counts) + np.arange(2 * counts.sum())
     return FidColumn(words[places].view(np.uint64), np.append(0, ends))

@@ -17,18 +17,18 @@ if TYPE_CHECKING:
 Stage = Literal["read", "pull", "compute", "push", "wait"]
 
 
-class Stages:
+class StageTimer:
     """Time per stage of one training thread. Any thread may read it. `at` is the current stage."""
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
         self.at: Stage = "wait"
         self._seconds: dict[str, float] = dict.fromkeys(get_args(Stage), 0.0)
-        self._moved_s = clock.monotonic_s()
-        after_compile(self.moved)
+        self._stage_began_s = clock.monotonic_s()
+        after_compile(self.record_progress)
 
     @contextmanager
-    def spent_on(self, stage: Stage) -> Iterator[None]:
+    def measure(self, stage: Stage) -> Iterator[None]:
         """Attribute the time spent in the `with` block to a stage, even if the block raises."""
         began_s = self.clock.monotonic_s()
         self.at = stage
@@ -40,15 +40,17 @@ class Stages:
     def add(self, stage: Stage, seconds: float) -> None:
         self._seconds[stage] += seconds
 
-    def moved(self, at_s: float | None = None) -> None:
+    def record_progress(self, at_s: float | None = None) -> None:
         """Record that the worker was not stalled at `at_s` (default: now): it trained or had no data."""
-        self._moved_s = max(self._moved_s, self.clock.monotonic_s() if at_s is None else at_s)
+        self._stage_began_s = max(
+            self._stage_began_s, self.clock.monotonic_s() if at_s is None else at_s
+        )
 
     @property
     def stalled_s(self) -> float:
         """Seconds without training progress although data was available, since the last compilation."""
-        return 0.0 if is_compiling() else max(0.0, self.clock.monotonic_s() - self._moved_s)
+        return 0.0 if is_compiling() else max(0.0, self.clock.monotonic_s() - self._stage_began_s)
 
     @property
-    def seconds(self) -> dict[str, float]:
+    def seconds_by_stage(self) -> dict[str, float]:
         return dict(self._seconds)

@@ -78,7 +78,7 @@ class WorkerState:
     event_ts_us: int = 0
     passes: PassProgress | None = None
 
-    def without(self, partitions: Positions) -> Self:
+    def without_partitions(self, partitions: Positions) -> Self:
         """Return the state without the offsets of these partitions."""
         was = self.quarantine
         positions, counted, dropped = (
@@ -113,11 +113,11 @@ class WorkerState:
     def decode(cls, data: bytes) -> Self:
         """Deserialize the result of encode(). Raises WorkerStateError for any other data."""
         try:
-            found = msgpack.unpackb(_inflated(data))
+            found = msgpack.unpackb(_decompress_state(data))
             return cls(
                 metrics=dict(found["metrics"]),
-                quarantine=_quarantine(found["quarantine"]),
-                positions=_counts(found["positions"]),
+                quarantine=_parse_quarantine(found["quarantine"]),
+                positions=_parse_counts(found["positions"]),
                 # States of older versions lack some of these.
                 examples=int(found.get("examples", 0)),
                 event_ts_us=int(found.get("event_ts_us", 0)),
@@ -130,7 +130,7 @@ class WorkerState:
             raise WorkerStateError(f"invalid worker state: {error!r}") from error
 
 
-def _inflated(data: bytes) -> bytes:
+def _decompress_state(data: bytes) -> bytes:
     version, length = _HEADER.unpack_from(data)
     if version != _VERSION:
         raise WorkerStateError(
@@ -146,22 +146,22 @@ def _inflated(data: bytes) -> bytes:
     return plain
 
 
-def _quarantine(found: Mapping[str, Any]) -> QuarantineState:
+def _parse_quarantine(found: Mapping[str, Any]) -> QuarantineState:
     return QuarantineState(
         records=int(found["records"]),
         dropped_batches=int(found["dropped_batches"]),
         dropped_positions=int(found["dropped_positions"]),
-        reasons=_counts(found["reasons"]),
-        counted_upto=_counts(found["counted_upto"]),
-        dropped_upto=_counts(found["dropped_upto"]),
+        reasons=_parse_counts(found["reasons"]),
+        counted_upto=_parse_counts(found["counted_upto"]),
+        dropped_upto=_parse_counts(found["dropped_upto"]),
     )
 
 
-def _counts(found: Mapping[str, Any]) -> dict[str, int]:
+def _parse_counts(found: Mapping[str, Any]) -> dict[str, int]:
     return {str(name): int(count) for name, count in dict(found).items()}
 
 
-def state_in(manifest: Manifest) -> WorkerState | None:
+def read_worker_state(manifest: Manifest) -> WorkerState | None:
     """Return a checkpoint's worker state, or None if it is missing or unreadable."""
     try:
         return WorkerState.decode(manifest.worker) if manifest.worker else None

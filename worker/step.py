@@ -13,12 +13,12 @@ from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.fids import IDENTITY_BITS
 from trilith.model.labeling.outliers import limit_outliers
-from trilith.model.labeling.sample_weights import with_scaled_weights
+from trilith.model.labeling.sample_weights import scale_sample_weights
 from trilith.model.pipeline import Pipeline
 from trilith.ps.gradients import check_push
 from trilith.ps.messages import Origin, Push, RowGradients, StateUpdate
-from trilith.ps.shard.delay import projections
-from trilith.ps.state.names import encoded_names
+from trilith.ps.shard.delay import row_dot_products
+from trilith.ps.state.names import encode_names
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from trilith.model.loss import Loss
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.messages import Pulled
+    from trilith.ps.messages import PulledWeights
     from trilith.ps.stream import Spans
     from trilith.worker.metrics.retrieval import RetrievalSample
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 
 class BatchState(NamedTuple):
@@ -72,7 +72,7 @@ class BatchResult:
     metrics_unit: float = 1.0
     unshrunk: F32 | None = None
 
-    def of_first(self, count: int) -> BatchResult:
+    def truncate(self, count: int) -> BatchResult:
         """Return the result for the first `count` examples of the batch."""
         return self.select(np.arange(count))
 
@@ -83,7 +83,7 @@ class BatchResult:
             self,
             probabilities=None if self.probabilities is None else self.probabilities[rows],
             spoilers=None if spoilers is None else np.flatnonzero(np.isin(rows, spoilers)),
-            retrieval=None if self.retrieval is None else self.retrieval.among(rows),
+            retrieval=None if self.retrieval is None else self.retrieval.subset(rows),
             unshrunk=None if self.unshrunk is None else self.unshrunk[rows],
         )
 
@@ -113,7 +113,7 @@ class TrainingStep:
         """Return a copy without gradients, which only advances the shards' stream offsets past the batch."""
         return replace(self, rows={}, dense={}, names={}, dropped=reason, spoilers=None)
 
-    def push(self, generation: int, state: BatchState = NO_STATE) -> Push:
+    def to_push(self, generation: int, state: BatchState = NO_STATE) -> Push:
         """Build the message that sends this step's updates to the shards. `generation` is the fencing token."""
         if self.dropped is not None and not state.survives_drop:
             state = NO_STATE
@@ -124,7 +124,7 @@ class TrainingStep:
         """Raise NonFiniteGradientError if a shard would reject these gradients."""
         check_push(self.rows, self.dense)
 
-    def learned(self, *, applied: bool) -> BatchResult:
+    def to_result(self, *, applied: bool) -> BatchResult:
         """Return the batch's result. A duplicate push (`applied` is False) never counts as dropped."""
         if self.dropped is not None:
             return BatchResult(None, self.dropped if applied else None)
@@ -151,38 +151,40 @@ class Compensation:
     fields: int
     batch_size: int = 1
 
-    def origin(self, prepared: Prepared, pulled: Pulled) -> Origin:
+    def origin(self, prepared: PreparedBatch, pulled: PulledWeights) -> Origin:
         # Negatives that were sampled out still count.
         size = max(prepared.batch.size, prepared.records.end - prepared.records.begin)
         return Origin(pulled.versions, min(size / self.batch_size, 1.0), self.fields)
 
-    def applied_to(self, step: TrainingStep, prepared: Prepared, pulled: Pulled) -> TrainingStep:
+    def apply_to(
+        self, step: TrainingStep, prepared: PreparedBatch, pulled: PulledWeights
+    ) -> TrainingStep:
         """Return the step with the pulled weight versions and gradient projections for delay compensation."""
         rows = {
-            table: projected(gradients, pulled.rows[table])
+            table: add_projections(gradients, pulled.rows[table])
             for table, gradients in step.rows.items()
         }
         return replace(step, rows=rows, origin=self.origin(prepared, pulled))
 
 
-def projected(gradients: RowGradients, rows: F32) -> RowGradients:
+def add_projections(gradients: RowGradients, rows: F32) -> RowGradients:
     """Return the gradients together with their projections on the pulled embeddings, for delay compensation."""
     return RowGradients(
-        gradients.fids, gradients.grads, gradients.counts, projections(gradients.grads, rows)
+        gradients.fids, gradients.grads, gradients.counts, row_dot_products(gradients.grads, rows)
     )
 
 
 def empty_step(batch: Batch) -> TrainingStep:
     """Return a training step without gradients, which only advances the shards' stream offsets."""
     return TrainingStep(
-        spans_of(batch),
+        require_spans(batch),
         int(batch.event_ts_us.max(initial=0)),
         batch.ingest_us,
         np.empty((0,) if batch.labels is None else (0, *batch.labels.shape[1:]), np.float32),
     )
 
 
-def step_of(
+def compute_step(
     model: Model,
     batch: Batch,
     lookups: Mapping[str, Lookup],
@@ -195,7 +197,7 @@ def step_of(
     does not come from a stream.
     """
     inputs = Inputs(batch, lookups, rows, dense)
-    step = _step(Pipeline.of(model), inputs)
+    step = _masked_step(Pipeline.from_model(model), inputs)
     return step or step_without_outliers(model, inputs, "the model's output is not finite")
 
 
@@ -210,25 +212,25 @@ def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> Training
     largest = np.nan_to_num(np.abs(batch.dense), nan=np.inf).max(axis=1, initial=0.0)
     order = np.argsort(-largest, kind="stable")
     too_few, enough = 0, batch.size // 2
-    if not enough or _step_without(model, inputs, order[:enough]) is None:
+    if not enough or _try_step_without_rows(model, inputs, order[:enough]) is None:
         return empty_step(batch).without_gradients(reason)
     while enough - too_few > 1:
         middle = (too_few + enough) // 2
-        if _step_without(model, inputs, order[:middle]) is None:
+        if _try_step_without_rows(model, inputs, order[:middle]) is None:
             too_few = middle
         else:
             enough = middle
-    step = _step_without(model, inputs, order[:enough])
+    step = _try_step_without_rows(model, inputs, order[:enough])
     assert step is not None  # noqa: S101  # the search has already computed this step
     return step
 
 
-def _step_without(model: Model, inputs: Inputs, left_out: I64) -> TrainingStep | None:
+def _try_step_without_rows(model: Model, inputs: Inputs, left_out: I64) -> TrainingStep | None:
     """Compute a step without some rows. Return None if its gradients are still unusable."""
     numbers = inputs.batch.dense.copy()
     numbers[left_out] = 0.0
     inputs = replace(inputs, batch=replace(inputs.batch, dense=numbers))
-    step = _step(Pipeline.of(model), inputs, left_out)
+    step = _masked_step(Pipeline.from_model(model), inputs, left_out)
     try:
         if step is not None:
             step.check()
@@ -237,24 +239,26 @@ def _step_without(model: Model, inputs: Inputs, left_out: I64) -> TrainingStep |
     return step
 
 
-def _step(model: Pipeline, inputs: Inputs, left_out: I64 | None = None) -> TrainingStep | None:
+def _masked_step(
+    model: Pipeline, inputs: Inputs, left_out: I64 | None = None
+) -> TrainingStep | None:
     """Compute a step that trains on all rows except `left_out`. Return None if a logit is not finite."""
     loss = model.loss
     batch, extremes = limit_outliers(inputs.batch, loss, inputs.dense)
-    batch, histogram, metrics_unit = with_scaled_weights(batch, loss, inputs.dense)
+    batch, histogram, metrics_unit = scale_sample_weights(batch, loss, inputs.dense)
     inputs = Inputs(batch, inputs.lookups, inputs.rows, inputs.dense)
     logits = model.forward_core(inputs)
     if not np.isfinite(logits).all():
         return None
     predictions = loss.predictions(logits)
-    errors = errors_of(batch, loss, logits, predictions)
+    errors = logit_gradients(batch, loss, logits, predictions)
     if left_out is not None:
         weights = np.ones(batch.size, np.float32) if batch.weights is None else batch.weights.copy()
         errors[left_out] = weights[left_out] = 0.0
         inputs = replace(inputs, batch=replace(batch, weights=weights))
     gradients = model.backward(errors)
-    corrected, updates = model.finish(logits, inputs)
-    final, of_floors = model.finish(corrected, inputs, floors=True)
+    corrected, updates = model.apply_stages(logits, inputs)
+    final, of_floors = model.apply_stages(corrected, inputs, floors=True)
     return replace(
         empty_step(batch),
         probabilities=predictions if final is logits else loss.predictions(final),
@@ -263,23 +267,23 @@ def _step(model: Pipeline, inputs: Inputs, left_out: I64 | None = None) -> Train
             table: RowGradients(lookup.fids, gradients.rows[table], lookup.counts)
             for table, lookup in inputs.lookups.items()
         },
-        names=names_of(batch),
+        names=name_updates(batch),
         dense={**gradients.dense, **updates, **of_floors, **histogram, **extremes},
         spoilers=left_out,
         metrics_unit=metrics_unit,
     )
 
 
-def predicted(model: Model, client: RoutingClient, builder: LookupBuilder, batch: Batch) -> F32:
+def predict_batch(model: Model, client: RoutingClient, builder: LookupBuilder, batch: Batch) -> F32:
     """Return the predictions that the shards' current weights would serve for a non-empty batch."""
     lookups = builder.build(batch)
     fids = {table: lookup.fids for table, lookup in lookups.items()}
     pulled = client.begin_pull(fids, dense=True).result()
     inputs = Inputs(replace(batch, labels=None), lookups, pulled.rows, pulled.dense)
-    return Pipeline.of(model).loss.predictions(model.forward(inputs))
+    return Pipeline.from_model(model).loss.predictions(model.forward(inputs))
 
 
-def names_of(batch: Batch) -> dict[str, StateUpdate]:
+def name_updates(batch: Batch) -> dict[str, StateUpdate]:
     """Return the state updates that store the original strings of the batch's IDs, with their latest times."""
     if batch.names is None or not len(known := np.sort(batch.names.fids)):
         return {}
@@ -295,16 +299,16 @@ def names_of(batch: Batch) -> dict[str, StateUpdate]:
     words = latest_s.view(np.float32)[:, None]
     return {
         table: StateUpdate(fids, np.hstack([rows, words[np.searchsorted(known, fids)]]))
-        for table, (fids, rows) in encoded_names(*batch.names).items()
+        for table, (fids, rows) in encode_names(*batch.names).items()
     }
 
 
-def not_finite(error: NonFiniteGradientError) -> str:
+def non_finite_reason(error: NonFiniteGradientError) -> str:
     """Return the reason to report for records that are skipped because of a NaN or infinite gradient."""
     return f"gradient for {error.where} is not finite"
 
 
-def spans_of(batch: Batch) -> Spans:
+def require_spans(batch: Batch) -> Spans:
     """Return the ranges of stream offsets that the batch covers. Raises WorkerError if it has none."""
     if not batch.spans:
         raise WorkerError(
@@ -313,19 +317,19 @@ def spans_of(batch: Batch) -> Spans:
     return batch.spans
 
 
-def errors_of(batch: Batch, loss: Loss, logits: F32, predictions: F32) -> F32:
+def logit_gradients(batch: Batch, loss: Loss, logits: F32, predictions: F32) -> F32:
     """Return a new array of each example's weighted loss derivative with respect to its logit.
 
     Raises WorkerError if the batch has no labels.
     """
-    errors = loss.errors(logits, predictions, labels_of(batch))
+    errors = loss.logit_gradients(logits, predictions, require_labels(batch))
     if batch.weights is not None:
         each_label = errors.T
         each_label *= batch.weights
     return errors
 
 
-def labels_of(batch: Batch) -> F32:
+def require_labels(batch: Batch) -> F32:
     """Return the batch's labels. Raises WorkerError if it has none."""
     if batch.labels is None:
         raise WorkerError("a training batch needs labels; assemble the batch from a stream")

@@ -97,14 +97,14 @@ def advice_for(reason: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
+class _BatchCounts:
     """One batch's record count, and its unusable records by reason and offending value."""
 
     records: int
     blamed: Counter[tuple[str, str | None]]
 
 
-class Usability:
+class UsabilityMonitor:
     """A monitor of the unusable fraction of a stream's latest WINDOW_RECORDS records.
 
     max_share: The largest allowed fraction, or None for no limit.
@@ -112,7 +112,7 @@ class Usability:
 
     def __init__(self, max_share: float | None) -> None:
         self._max_share = max_share
-        self._parts: deque[_Part] = deque()
+        self._parts: deque[_BatchCounts] = deque()
         self._records = 0
         self._unusable = 0
 
@@ -122,10 +122,10 @@ class Usability:
         """Count a batch's records and rejections. `dropped` is the reason if the whole batch was dropped."""
         if self._max_share is None or not records:
             return
-        blamed = Counter((record.reason, _cut(record.value)) for record in rejected)
+        blamed = Counter((record.reason, _truncate_value(record.value)) for record in rejected)
         if dropped is not None:
             blamed[dropped, None] += records - len(rejected)
-        self._parts.append(_Part(records, blamed))
+        self._parts.append(_BatchCounts(records, blamed))
         self._records += records
         self._unusable += blamed.total()
         while self._records - self._parts[0].records >= WINDOW_RECORDS:
@@ -146,9 +146,9 @@ class Usability:
             return
         is_nothing_left = self._unusable == self._records and not has_learned
         if self._unusable >= _LEAST_UNUSABLE or is_nothing_left:
-            raise self._error()
+            raise self._build_error()
 
-    def _error(self) -> UnusableDataError:
+    def _build_error(self) -> UnusableDataError:
         reasons: Counter[str] = Counter()
         blamed: Counter[tuple[str, str | None]] = Counter()
         for part in self._parts:
@@ -170,5 +170,5 @@ class Usability:
         )
 
 
-def _cut(value: str | None) -> str | None:
+def _truncate_value(value: str | None) -> str | None:
     return None if value is None else value[:_MAX_VALUE_CHARS]

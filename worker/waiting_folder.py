@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from xxhash import xxh3_64_hexdigest
 
-from trilith.ingest.sources.passes import LABELS, name_in_source, pass_of
+from trilith.ingest.sources.passes import LABELS, pass_number, strip_pass_suffix
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -37,13 +37,13 @@ class WaitingFolder:
     def __reduce__(self) -> tuple[type[WaitingFolder], tuple[Path | None]]:
         return WaitingFolder, (None if self.is_temporary else self._path,)
 
-    def of(self, partition: str) -> Path:
+    def partition_folder(self, partition: str) -> Path:
         """Return a partition's subfolder, which need not exist."""
         with _CREATING:
             if self._path is None:
                 self._path = Path(tempfile.mkdtemp(prefix="trilith-served-"))
                 weakref.finalize(self, shutil.rmtree, self._path, ignore_errors=True)
-        return self._path / xxh3_64_hexdigest(name_in_source(partition).encode())
+        return self._path / xxh3_64_hexdigest(strip_pass_suffix(partition).encode())
 
     def close(self) -> None:
         """Delete a temporary folder now, because a child process exits without running finalizers."""
@@ -51,35 +51,37 @@ class WaitingFolder:
             shutil.rmtree(self._path, ignore_errors=True)
             self._path = None
 
-    def ends(self, partition: str) -> list[int]:
+    def safe_offsets(self, partition: str) -> list[int]:
         """Return the ascending offsets of a partition at which no label was waiting."""
-        file = self.of(partition) / "ends"
+        file = self.partition_folder(partition) / "ends"
         return json.loads(file.read_text()) if file.exists() else []
 
-    def set_ends(self, partition: str, ends: Sequence[int]) -> None:
-        _replace(self.of(partition) / "ends", json.dumps(sorted({*ends})))
+    def set_safe_offsets(self, partition: str, ends: Sequence[int]) -> None:
+        _write_atomically(self.partition_folder(partition) / "ends", json.dumps(sorted({*ends})))
 
     def mark_needed(self, partition: str, segment: int) -> None:
-        (self.of(partition) / f"{segment}.done").unlink(missing_ok=True)
+        (self.partition_folder(partition) / f"{segment}.done").unlink(missing_ok=True)
 
     def mark_done(self, partition: str, before: int, position: int) -> None:
         """Record that the segments before the source offset `before` end at this offset of the labels."""
-        for file in [*self.of(partition).glob("*.*")]:
+        for file in [*self.partition_folder(partition).glob("*.*")]:
             done = file.with_suffix(".done")
             is_segment = file.stem.isdigit() and not done.exists()
             if is_segment and (int(file.stem) + 1) * SEGMENT_RECORDS <= before:
-                _replace(done, str(position))
+                _write_atomically(done, str(position))
 
-    def keep(self, positions: Mapping[str, int]) -> None:
+    def retain_from(self, positions: Mapping[str, int]) -> None:
         """Delete the segments that no run needs which resumes at or after these stream offsets."""
         for name, position in positions.items():
-            for done in [*self.of(name).glob("*.done")] if pass_of(name) == LABELS else ():
+            for done in (
+                [*self.partition_folder(name).glob("*.done")] if pass_number(name) == LABELS else ()
+            ):
                 if int(done.read_text()) <= position:
                     for file in [*done.parent.glob(f"{done.stem}.*")]:
                         file.unlink(missing_ok=True)
 
 
-def _replace(file: Path, text: str) -> None:
+def _write_atomically(file: Path, text: str) -> None:
     """Write a file so that a reader sees either its old or its new content."""
     file.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile("w", dir=file.parent, delete=False) as new:

@@ -23,14 +23,14 @@ def main() -> None:
 
     job, marks = Path(sys.argv[1]), [(0, 0.0)]
     result = job.with_suffix(".result.json")
-    account: Any = Ledger.account
+    account: Any = Ledger.record_outcome
 
     def marking(*arguments: Any) -> Any:
         examples = account(*arguments)
         marks.append((marks[-1][0] + examples, time.process_time()))
         return examples
 
-    setattr(Ledger, "account", marking)  # noqa: B010  # mypy rejects assigning to a method
+    setattr(Ledger, "record_outcome", marking)  # noqa: B010  # mypy rejects assigning to a method
     sys.argv = ["trilith", "train", str(job), "--quiet", "--no-report", "--json", str(result)]
     try:
         cli.main()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
 
-from trilith.base.contexts import Closing
+from trilith.base.contexts import CloseOnExit
 from trilith.base.rpc.addresses import explain_connection_failure, host_of, is_loopback
 from trilith.base.rpc.grpc_tls import open_channel
 from trilith.base.rpc.tls import Tls
@@ -21,7 +21,7 @@ from trilith.cluster.admin.errors import (
     AdminTimeoutError,
     AdminUnreachableError,
 )
-from trilith.cluster.admin.messages import pausable_message, ranges_message, report_of
+from trilith.cluster.admin.messages import encode_pausable, encode_ranges, to_report
 from trilith.cluster.coordinator.reports import (
     Checkpoint,
     FailoverReport,
@@ -33,7 +33,7 @@ from trilith.cluster.coordinator.reports import (
     ScaleReport,
     ServedModel,
 )
-from trilith.ps.net.grpc_errors import FACTS_KEY, KIND_KEY, error_of
+from trilith.ps.net.grpc_errors import FACTS_KEY, KIND_KEY, deserialize_error
 from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ _NOBODY_THERE = (
 _LONGEST_RESPONSE_BYTES = 256 << 20
 
 
-class AdminClient(Closing):
+class AdminClient(CloseOnExit):
     """A client that operates a running job from another process. Thread-safe; close it after use.
 
     Methods re-raise the job's errors: JobBusyError if they wait too long, NoStoreError if the job has no
@@ -108,8 +108,8 @@ class AdminClient(Closing):
             ("grpc.enable_http_proxy", 0),
         ]
         self._tls_ca_given = tls is not None and tls.ca is not None
-        self._plain = is_loopback(host_of(target)) and tls is None
-        self._channel = open_channel(target, None if self._plain else tls or Tls(), options)
+        self._is_plaintext = is_loopback(host_of(target)) and tls is None
+        self._channel = open_channel(target, None if self._is_plaintext else tls or Tls(), options)
         self._stub = pb_grpc.AdminStub(self._channel)
 
     def close(self) -> None:
@@ -118,12 +118,12 @@ class AdminClient(Closing):
     def status(self, *, within_s: float = QUICK_S) -> JobStatus:
         """Return the job's status without waiting for training."""
         response = self._call(self._stub.GetStatus, pb.GetStatusRequest(), within_s)
-        return report_of(JobStatus, response)
+        return to_report(JobStatus, response)
 
     def tables(self) -> list[TableStatus]:
         """Return the status of every embedding table."""
         response = self._call(self._stub.ListTables, pb.ListTablesRequest(), QUICK_S)
-        return [report_of(TableStatus, table) for table in response.tables]
+        return [to_report(TableStatus, table) for table in response.tables]
 
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None
@@ -131,7 +131,7 @@ class AdminClient(Closing):
         """Return a feature ID's rows in `table`, or in all tables. `feature` is the name of its feature."""
         request = pb.InspectFidRequest(fid=fid, table=table, feature=feature)
         response = self._call(self._stub.InspectFid, request, QUICK_S)
-        return [report_of(InspectedRow, row) for row in response.rows]
+        return [to_report(InspectedRow, row) for row in response.rows]
 
     def inspect_slot(
         self, slot: int | str, table: str | None, rows: int, order: RowOrder = "seen"
@@ -147,60 +147,60 @@ class AdminClient(Closing):
         )
         # The job reads every row of the table.
         response = self._call(self._stub.InspectSlot, request, LONG_S)
-        return [report_of(InspectedSlot, slot) for slot in response.slots]
+        return [to_report(InspectedSlot, slot) for slot in response.slots]
 
     def checkpoints(self) -> list[Checkpoint]:
         """Return the checkpoints in the store, oldest first."""
         request = pb.ListCheckpointsRequest()
         response = self._call(self._stub.ListCheckpoints, request, LONG_S)
-        return [report_of(Checkpoint, checkpoint) for checkpoint in response.checkpoints]
+        return [to_report(Checkpoint, checkpoint) for checkpoint in response.checkpoints]
 
     def create_snapshot(self, name: str) -> Checkpoint:
         """Write a checkpoint with all shards at the same stream offsets, and keep it as a named snapshot."""
         request = pb.CreateSnapshotRequest(name=name)
         response = self._call(self._stub.CreateSnapshot, request, LONG_S, changes=True)
-        return report_of(Checkpoint, response)
+        return to_report(Checkpoint, response)
 
     def prune(self, *, dry_run: bool) -> PruneReport:
         """Delete the checkpoints and files that exceed the retention limits."""
         request = pb.PruneRequest(dry_run=dry_run)
         response = self._call(self._stub.Prune, request, LONG_S, changes=not dry_run)
-        return report_of(PruneReport, response)
+        return to_report(PruneReport, response)
 
     def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
         """Restore a checkpoint and replay the stream from there, leaving out the ranges in `skips`."""
-        ranges = {partition: ranges_message(ranges) for partition, ranges in skips.items()}
+        ranges = {partition: encode_ranges(ranges) for partition, ranges in skips.items()}
         request = pb.RollbackRequest(epoch=epoch, skips=ranges, dry_run=dry_run)
         response = self._call(self._stub.Rollback, request, LONG_S, changes=not dry_run, grows=True)
-        return report_of(RollbackReport, response)
+        return to_report(RollbackReport, response)
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
         """Change the number of shards."""
         request = pb.ReshardRequest(shards=shards, dry_run=dry_run)
         usual_s = LONG_S if dry_run else RESHARD_S
         response = self._call(self._stub.Reshard, request, usual_s, changes=not dry_run, grows=True)
-        return report_of(ReshardReport, response)
+        return to_report(ReshardReport, response)
 
     def scale(self, *, workers: int | None = None, replicas: int | None = None) -> ScaleReport:
         """Change the numbers of workers and replicas. None keeps a number."""
         request = pb.ScaleRequest(workers=workers, replicas=replicas)
         response = self._call(self._stub.Scale, request, RESHARD_S, changes=True)
-        return report_of(ScaleReport, response)
+        return to_report(ScaleReport, response)
 
     def failover(self, shard: int) -> FailoverReport:
         """Promote the shard's standby, or restore the shard from the store."""
         request = pb.FailoverRequest(shard=shard)
         response = self._call(self._stub.Failover, request, LONG_S, changes=True, grows=True)
-        return report_of(FailoverReport, response)
+        return to_report(FailoverReport, response)
 
     def pause(self, what: Pausable) -> None:
         """Pause training, or publishing to replicas. Serving continues. Idempotent."""
-        request = pb.PauseRequest(what=pausable_message(what))
+        request = pb.PauseRequest(what=encode_pausable(what))
         self._call(self._stub.Pause, request, LONG_S, changes=True)
 
     def resume(self, what: Pausable) -> None:
         """Resume training or publishing, whether an operator or the anomaly guard paused it. Idempotent."""
-        request = pb.ResumeRequest(what=pausable_message(what))
+        request = pb.ResumeRequest(what=encode_pausable(what))
         self._call(self._stub.Resume, request, LONG_S, changes=True)
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
@@ -221,11 +221,11 @@ class AdminClient(Closing):
         Returns once the operation has ended. Raises JobBusyError if it has already begun to change the job.
         """
         response = self._call(self._stub.Cancel, pb.CancelRequest(name=name), LONG_S)
-        return report_of(Operation, response.operation)
+        return to_report(Operation, response.operation)
 
     def models(self) -> list[ServedModel]:
         """Return the served models, with the live model first."""
-        return self._serve_models(pb.ServeModelsRequest())
+        return self._call_serve_models(pb.ServeModelsRequest())
 
     def add_model(
         self, source: ModelSource, share: float, *, new_columns: bool
@@ -242,27 +242,27 @@ class AdminClient(Closing):
             share=share,
             new_columns=new_columns,
         )
-        return self._serve_models(pb.ServeModelsRequest(add=add))
+        return self._call_serve_models(pb.ServeModelsRequest(add=add))
 
     def share_model(self, name: str, share: float) -> list[ServedModel]:
         """Change a challenger's share of the requests."""
         change = pb.ShareModel(name=name, share=share)
-        return self._serve_models(pb.ServeModelsRequest(share=change))
+        return self._call_serve_models(pb.ServeModelsRequest(share=change))
 
     def remove_model(self, name: str) -> list[ServedModel]:
         """Stop serving a challenger."""
-        return self._serve_models(pb.ServeModelsRequest(remove=name))
+        return self._call_serve_models(pb.ServeModelsRequest(remove=name))
 
     def promote(self, name: str, *, max_behind_s: float) -> list[ServedModel]:
         """Make a challenger the live model, and return once every server has switched."""
         change = pb.PromoteModel(name=name, max_behind_s=max_behind_s)
-        return self._serve_models(pb.ServeModelsRequest(promote=change))
+        return self._call_serve_models(pb.ServeModelsRequest(promote=change))
 
-    def _serve_models(self, request: pb.ServeModelsRequest) -> list[ServedModel]:
+    def _call_serve_models(self, request: pb.ServeModelsRequest) -> list[ServedModel]:
         changes = request.WhichOneof("change") is not None
         # Uses the long deadline because the job reads the stores of other jobs.
         response = self._call(self._stub.ServeModels, request, LONG_S, changes=changes)
-        return [report_of(ServedModel, model) for model in response.models]
+        return [to_report(ServedModel, model) for model in response.models]
 
     def _call(
         self,
@@ -285,14 +285,14 @@ class AdminClient(Closing):
                 status = self._call(
                     self._stub.GetStatus, pb.GetStatusRequest(), QUICK_S, changes=changes
                 )
-                if (store := report_of(JobStatus, status).store) and store.state == "failing":
+                if (store := to_report(JobStatus, status).store) and store.state == "failing":
                     why = f"the operation still waits in the job: {store.last_error}"
                     raise AdminTimeoutError(self.target, why)
         except grpc.RpcError as error:
-            failure = self._error_of(error, timeout_s, changes=changes)
+            failure = self._translate_error(error, timeout_s, changes=changes)
         raise failure
 
-    def _error_of(self, error: grpc.RpcError, timeout_s: float, *, changes: bool) -> PsError:
+    def _translate_error(self, error: grpc.RpcError, timeout_s: float, *, changes: bool) -> PsError:
         target = self.target
         # Every RpcError is also a grpc.Call, although its declared type is not.
         call: Any = error
@@ -300,7 +300,7 @@ class AdminClient(Closing):
         details: str = call.details() or ""
         sent = dict(call.trailing_metadata() or ())
         if KIND_KEY in sent:
-            return error_of(sent[KIND_KEY], details, sent.get(FACTS_KEY))
+            return deserialize_error(sent[KIND_KEY], details, sent.get(FACTS_KEY))
         if code is grpc.StatusCode.UNAVAILABLE:
             return AdminUnreachableError(
                 target,
@@ -327,7 +327,7 @@ class AdminClient(Closing):
         """Return a hint for a likely TLS mismatch between client and job, or ""."""
         if self._tls_ca_given or any(sign in details.lower() for sign in _NOBODY_THERE):
             return ""
-        if self._plain:
+        if self._is_plaintext:
             return (
                 "; the client did not use TLS, since the address is loopback: if the job uses TLS, "
                 "give --tls-ca"

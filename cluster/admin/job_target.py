@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.errors import JobBusyError, SpecError
 from trilith.cluster.admin import journal, operation_names
-from trilith.cluster.admin.journal import Journal
+from trilith.cluster.admin.journal import OperationLog
 from trilith.cluster.coordinator.operations import inspection, models, scaling, snapshot
 from trilith.cluster.coordinator.operations.failover import check_shard, fail_over
 from trilith.cluster.coordinator.operations.resharding import plan_reshard, reshard
@@ -19,10 +19,10 @@ from trilith.cluster.coordinator.operations.rollback import (
     prepare_rollback,
     roll_back,
 )
-from trilith.cluster.coordinator.status import job_status, state_of
+from trilith.cluster.coordinator.status import job_status, training_state
 from trilith.job.errors import ClusterError
-from trilith.ps.features import fid_of, slot_of
-from trilith.ps.store.description import describe
+from trilith.ps.features import resolve_fid, resolve_slot
+from trilith.ps.store.description import describe_model
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -63,16 +63,16 @@ class JobTarget:
         self._coordinator = coordinator
         self._guard = guard
         self._job = coordinator.job
-        self._journal = Journal(self._job.notify, self._job.clock)
+        self._journal = OperationLog(self._job.notify, self._job.clock)
         self._started_us = self._job.clock.now_us()
         self._operations = coordinator.operations
-        self._pausing = threading.Lock()
+        self._pause_lock = threading.Lock()
         self._is_training_paused = False
         # Finds the problems that a status indicates.
         self.diagnose: Callable[[JobStatus], Sequence[Problem]] = lambda _: ()
 
     @property
-    def _paused(self) -> tuple[Pausable, ...]:
+    def _paused_activities(self) -> tuple[Pausable, ...]:
         training: tuple[Pausable, ...] = ("training",) if self._is_training_paused else ()
         return (*training, "publishing") if self._job.publishing.is_paused else training
 
@@ -81,41 +81,43 @@ class JobTarget:
             self._coordinator,
             started_us=self._started_us,
             doing=self._operations.state,
-            paused=self._paused,
+            paused=self._paused_activities,
             guard=None if self._guard is None else self._guard.status(),
-            models=self._listed() if self._job.fleet.replicas else (),
+            models=self._served_models() if self._job.fleet.replicas else (),
         )
         return replace(found, problems=tuple(self.diagnose(found)))
 
     def state(self) -> str:
-        return self._operations.state or state_of(self._coordinator, self._paused)
+        return self._operations.state or training_state(self._coordinator, self._paused_activities)
 
     def tables(self) -> list[TableStatus]:
-        self._must_run("tables")
-        return inspection.tables(self._job)
+        self._check_running("tables")
+        return inspection.table_statuses(self._job)
 
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None
     ) -> list[InspectedRow]:
-        self._must_run("inspect")
+        self._check_running("inspect")
         if feature is not None:
-            fid, table = fid_of(describe(self._job.layout.specs).features, feature, fid, table)
+            fid, table = resolve_fid(
+                describe_model(self._job.layout.specs).features, feature, fid, table
+            )
         return inspection.inspect_fid(self._job, fid, table)
 
     def inspect_slot(
         self, slot: int | str, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
-        self._must_run("inspect")
+        self._check_running("inspect")
         if isinstance(slot, str):
-            slot, table = slot_of(describe(self._job.layout.specs).features, slot, table)
+            slot, table = resolve_slot(describe_model(self._job.layout.specs).features, slot, table)
         return inspection.inspect_slot(self._job, slot, table, rows, order)
 
     def checkpoints(self) -> list[Checkpoint]:
-        return snapshot.listed(self._store("listing checkpoints"))
+        return snapshot.list_checkpoints(self._require_store("listing checkpoints"))
 
     def create_snapshot(self, name: str) -> Checkpoint:
         """Create a snapshot. Training pauses while changes since the last checkpoint are saved."""
-        return self._operate(
+        return self._run_operation(
             operation_names.snapshot(name),
             lambda requested: snapshot.create_snapshot(self._coordinator, name, requested),
             journal.snapshot_line,
@@ -124,22 +126,22 @@ class JobTarget:
         )
 
     def prune(self, *, dry_run: bool) -> PruneReport:
-        store = self._store("pruning")
+        store = self._require_store("pruning")
         if dry_run:
-            return snapshot.pruned(store, dry_run=True)
+            return snapshot.prune_store(store, dry_run=True)
 
         def prune(requested: WaitReporter) -> PruneReport:
             snapshot.await_maintenance(self._job, store, requested)
-            requested.changes()
-            return snapshot.pruned(store, dry_run=False)
+            requested.mark_uncancelable()
+            return snapshot.prune_store(store, dry_run=False)
 
-        return self._operate(operation_names.PRUNE, prune, journal.prune_line)
+        return self._run_operation(operation_names.PRUNE, prune, journal.prune_line)
 
     def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
         coordinator = self._coordinator
         if dry_run:
             return plan_rollback(coordinator, epoch, skips)
-        return self._operate(
+        return self._run_operation(
             operation_names.rollback(epoch, skips),
             lambda requested: roll_back(coordinator, epoch, skips, requested),
             journal.rollback_line,
@@ -153,22 +155,22 @@ class JobTarget:
         if dry_run:
             return plan_reshard(self._coordinator, shards)
 
-        def do(requested: RunningOperation) -> ReshardReport:
-            def turn() -> AbstractContextManager[None]:
-                return self._operations.alone(requested, "resharding", timeout_s=_LONG_TURN_S)
+        def run_reshard(requested: RunningOperation) -> ReshardReport:
+            def hold_operation_lock() -> AbstractContextManager[None]:
+                return self._operations.exclusive(requested, "resharding", timeout_s=_LONG_TURN_S)
 
-            return reshard(self._coordinator, shards, requested, turn)
+            return reshard(self._coordinator, shards, requested, hold_operation_lock)
 
-        return self._operate(
-            operation_names.reshard(shards), do, journal.reshard_line, is_single=True
+        return self._run_operation(
+            operation_names.reshard(shards), run_reshard, journal.reshard_line, is_single=True
         )
 
     def scale(self, *, workers: int | None = None, replicas: int | None = None) -> ScaleReport:
         do = partial(scaling.scale, self._coordinator, workers, replicas)
-        return self._operate(operation_names.SCALE, do, str, is_single=True)
+        return self._run_operation(operation_names.SCALE, do, str, is_single=True)
 
     def failover(self, shard: int) -> FailoverReport:
-        return self._operate(
+        return self._run_operation(
             operation_names.failover(shard),
             lambda requested: fail_over(self._coordinator, shard, requested),
             journal.failover_line,
@@ -180,39 +182,41 @@ class JobTarget:
     def pause(self, what: Pausable) -> None:
         """Pause training after the batches in flight, or pause publishing, which waits briefly for the store."""
         holds = self._coordinator.holds
-        pause = holds.pause if what == "publishing" else lambda: self._set_training(is_paused=True)
+        pause = holds.pause if what == "publishing" else lambda: self._set_paused(is_paused=True)
         self._journal.record(f"pause {what}", pause, lambda _: "paused")
 
     def resume(self, what: Pausable) -> None:
         def resume() -> None:
             if what == "training":
-                self._set_training(is_paused=False)
+                self._set_paused(is_paused=False)
                 return
             if self._guard is not None:
-                self._guard.release()
+                self._guard.release_hold()
             self._coordinator.holds.resume()
 
         self._journal.record(f"resume {what}", resume, lambda _: "resumed")
 
-    def _set_training(self, *, is_paused: bool) -> None:
-        with self._pausing:
+    def _set_paused(self, *, is_paused: bool) -> None:
+        with self._pause_lock:
             if is_paused and not self._is_training_paused:
-                self._job.barrier.raise_()
+                self._job.barrier.request_pause()
             elif self._is_training_paused and not is_paused:
-                self._job.barrier.lower()
+                self._job.barrier.release_pause()
             self._is_training_paused = is_paused
-        self._job.fleet.nudge()
+        self._job.fleet.request_heartbeat()
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
         if dry_run:
-            self._must_run("expire")
-            return inspection.expire(self._job, dry_run=True)
+            self._check_running("expire")
+            return inspection.expire_rows(self._job, dry_run=True)
 
         def expire(requested: WaitReporter) -> Mapping[str, int]:
-            requested.changes()
-            return inspection.expire(self._job, requested=requested)
+            requested.mark_uncancelable()
+            return inspection.expire_rows(self._job, requested=requested)
 
-        return self._operate(operation_names.EXPIRE, expire, journal.expire_line, is_alone=True)
+        return self._run_operation(
+            operation_names.EXPIRE, expire, journal.expire_line, is_alone=True
+        )
 
     def cancel(self, name: str | None = None) -> Operation:
         cancelled = self._operations.cancel(name)
@@ -238,7 +242,7 @@ class JobTarget:
     def share_model(self, name: str, share: float) -> list[ServedModel]:
         return self._change_models(
             operation_names.share_model(name, share),
-            lambda requested: models.share_model(self._coordinator, name, share, requested),
+            lambda requested: models.set_model_share(self._coordinator, name, share, requested),
         )
 
     def remove_model(self, name: str) -> list[ServedModel]:
@@ -258,21 +262,21 @@ class JobTarget:
     def _change_models(
         self, what: str, change: Callable[[WaitReporter], None]
     ) -> list[ServedModel]:
-        self._operate(what, change, lambda _: journal.models_line(self._listed()))
-        return self._listed()
+        self._run_operation(what, change, lambda _: journal.models_line(self._served_models()))
+        return self._served_models()
 
-    def _listed(self) -> list[ServedModel]:
+    def _served_models(self) -> list[ServedModel]:
         return models.list_models(self._coordinator, scored=False)
 
-    def _store(self, requested: str) -> CheckpointStore:
-        self._must_run(requested)
-        return self._job.store.checkpoints(requested)
+    def _require_store(self, requested: str) -> CheckpointStore:
+        self._check_running(requested)
+        return self._job.store.require_store(requested)
 
-    def _must_run(self, requested: str) -> None:
+    def _check_running(self, requested: str) -> None:
         if self._job.lifecycle.stopped.is_set():
             raise JobBusyError(f"{requested}: the job has ended; run ps-admin status for details")
 
-    def _operate(
+    def _run_operation(
         self,
         name: str,
         do: Callable[[RunningOperation], T],
@@ -290,12 +294,12 @@ class JobTarget:
         is_single: Reject the operation if another of the same kind is in flight.
         first: Validates the request before the operation waits for the lock.
         """
-        self._must_run(name)
+        self._check_running(name)
 
         def run() -> T:
-            with self._operations.begun(name, is_single=is_single) as requested:
+            with self._operations.track(name, is_single=is_single) as requested:
                 first(requested)
-                with self._operations.alone(requested, state) if is_alone else nullcontext():
+                with self._operations.exclusive(requested, state) if is_alone else nullcontext():
                     return do(requested)
 
         return self._journal.record(name, run, line_of)

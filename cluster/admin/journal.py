@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypeVar
 
-from trilith.ingest.stream.offset_ranges import as_text
+from trilith.ingest.stream.offset_ranges import format_ranges
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Journal:
+class OperationLog:
     """Logs each operation with its result and duration. Thread-safe."""
 
     def __init__(self, notify: Callable[[str], None], clock: Clock) -> None:
@@ -46,11 +46,11 @@ class Journal:
 
 
 def rollback_line(report: RollbackReport) -> str:
-    again = as_text(report.learned_again, {})
+    again = format_ranges(report.learned_again, {})
     return (
         f"went back from epoch {report.from_epoch} to {report.to_epoch}, continues as epoch "
         f"{report.epoch}, generation {report.generation}; {report.rows_changed:,} rows changed, "
-        f"{report.rows_removed:,} removed; skips {as_text(report.skips, {}) or 'nothing'}"
+        f"{report.rows_removed:,} removed; skips {format_ranges(report.skips, {}) or 'nothing'}"
         + (f", no longer skips {again}" if again else "")
     )
 

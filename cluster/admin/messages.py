@@ -56,26 +56,26 @@ _PAUSABLE: dict[Pausable, pb.Pausable.ValueType] = {
 }
 
 
-def message_of(kind: type[_Message], report: object) -> _Message:
+def to_message(kind: type[_Message], report: object) -> _Message:
     """Convert a report to a protobuf message. Fields that are None stay unset."""
-    message: _Message = kind(**PAIRS[kind.DESCRIPTOR.name].said(report))
+    message: _Message = kind(**PAIRS[kind.DESCRIPTOR.name].to_dict(report))
     return message
 
 
-def report_of(kind: type[_Report], message: Message) -> _Report:
+def to_report(kind: type[_Report], message: Message) -> _Report:
     """Convert a protobuf message to a report, with sequences as tuples and mappings sorted.
 
     Fields that an older sender omits are None or zero. Raises SpecError for an unknown Pausable value.
     """
-    report: _Report = PAIRS[kind.__name__].read(message)
+    report: _Report = PAIRS[kind.__name__].decode(message)
     return report
 
 
-def pausable_message(what: Pausable) -> pb.Pausable.ValueType:
+def encode_pausable(what: Pausable) -> pb.Pausable.ValueType:
     return _PAUSABLE[what]
 
 
-def pausable_of(number: pb.Pausable.ValueType) -> Pausable:
+def decode_pausable(number: pb.Pausable.ValueType) -> Pausable:
     """Convert a protobuf enum value to "training" or "publishing". Raises SpecError if it is unknown."""
     for name, known in _PAUSABLE.items():
         if known == number:
@@ -83,15 +83,15 @@ def pausable_of(number: pb.Pausable.ValueType) -> Pausable:
     raise SpecError(f"cannot pause or resume {number}; give 1 (training) or 2 (publishing)")
 
 
-def ranges_message(ranges: Iterable[tuple[int, int]]) -> pb.Ranges:
+def encode_ranges(ranges: Iterable[tuple[int, int]]) -> pb.Ranges:
     return pb.Ranges(ranges=[pb.Range(begin=begin, end=end) for begin, end in ranges])
 
 
-def ranges_of(message: pb.Ranges) -> tuple[tuple[int, int], ...]:
+def decode_ranges(message: pb.Ranges) -> tuple[tuple[int, int], ...]:
     return tuple((span.begin, span.end) for span in message.ranges)
 
 
-def _metric_of(message: pb.Metric) -> float | None:
+def _decode_metric(message: pb.Metric) -> float | None:
     return message.value if message.HasField("value") else None
 
 
@@ -109,53 +109,53 @@ class ReportCodec:
             )
         self._values = attrgetter(*self._names)
         # Precompute which fields are optional and which need converting.
-        rules = {name: _rule(described[name]) for name in self._names}
+        rules = {name: _converters(described[name]) for name in self._names}
         self._optional = [name for name in self._names if described[name].has_presence]
-        self._to_encode = [(name, encode) for name, (encode, _) in rules.items() if encode]
-        self._to_read = [(name, read) for name, (_, read) in rules.items() if read]
+        self._field_encoders = [(name, encode) for name, (encode, _) in rules.items() if encode]
+        self._field_decoders = [(name, read) for name, (_, read) in rules.items() if read]
 
-    def said(self, report: object) -> dict[str, Any]:
+    def to_dict(self, report: object) -> dict[str, Any]:
         """Return the message's fields as a dict, which protobuf also accepts for a nested message."""
         said = dict(zip(self._names, self._values(report), strict=True))
-        for name, notify in self._to_encode:
+        for name, notify in self._field_encoders:
             if said[name] is not None:
                 said[name] = notify(said[name])
         return said
 
-    def read(self, message: Message) -> Any:
+    def decode(self, message: Message) -> Any:
         values = dict(zip(self._names, self._values(message), strict=True))
         values |= {name: None for name in self._optional if not message.HasField(name)}
-        for name, read in self._to_read:
+        for name, read in self._field_decoders:
             if values[name] is not None:
                 values[name] = read(values[name])
         return self.report(**values)
 
 
-def _rule(field: Any) -> tuple[_Change | None, _Change | None]:
+def _converters(field: Any) -> tuple[_Change | None, _Change | None]:
     """Return the (encode, decode) functions for a FieldDescriptor. None means no conversion."""
     kind = field.message_type or field.enum_type
     if kind is None:
         return None, tuple if is_repeated(field) else None
     if field.message_type and kind.GetOptions().map_entry:
-        notify, read = _rule(kind.fields_by_name["value"])
-        return notify and partial(_each, notify), partial(_each, read)
+        notify, read = _converters(kind.fields_by_name["value"])
+        return notify and partial(_map_values, notify), partial(_map_values, read)
     pair = PAIRS.get(kind.name)
-    notify, read = (pair.said, pair.read) if pair else _RULES[kind.name]
+    notify, read = (pair.to_dict, pair.decode) if pair else _RULES[kind.name]
     if is_repeated(field):
         return partial(map, notify), lambda values: tuple(map(read, values))
     return notify, read
 
 
-def _each(change: _Change | None, values: Mapping[Any, Any]) -> dict[Any, Any]:
+def _map_values(change: _Change | None, values: Mapping[Any, Any]) -> dict[Any, Any]:
     pairs = sorted(values.items())
     return dict(pairs) if change is None else {key: change(value) for key, value in pairs}
 
 
 _RULES: dict[str, tuple[_Change, _Change]] = {
     # protobuf 5 accepts no dict for a message in a map.
-    "Metric": (lambda value: pb.Metric(value=value), _metric_of),
-    "Pausable": (pausable_message, pausable_of),
-    "Ranges": (ranges_message, ranges_of),
+    "Metric": (lambda value: pb.Metric(value=value), _decode_metric),
+    "Pausable": (encode_pausable, decode_pausable),
+    "Ranges": (encode_ranges, decode_ranges),
 }
 # Nested reports must be listed before the reports that contain them.
 PAIRS: dict[str, ReportCodec] = {}

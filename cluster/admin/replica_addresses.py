@@ -49,12 +49,12 @@ class AddressWriter:
 
     def __init__(self, location: Location) -> None:
         self._location = location
-        self._written: Sequence[str] = ()
+        self._written_addresses: Sequence[str] = ()
         self._has_failed = False
 
     def update(self, addresses: Sequence[str]) -> None:
         """Write the list if it has changed. An empty list is ignored, because replicas may only be unheard."""
-        if addresses and addresses != self._written:
+        if addresses and addresses != self._written_addresses:
             try:
                 self._location.write(ADDRESSES, [f"{address}\n".encode() for address in addresses])
             except StoreError as error:
@@ -62,4 +62,4 @@ class AddressWriter:
                     logger.warning("cannot save the replicas' addresses; retrying: %s", error)
                 self._has_failed = True
             else:
-                self._written, self._has_failed = addresses, False
+                self._written_addresses, self._has_failed = addresses, False

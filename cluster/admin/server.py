@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base.contexts import Running
+from trilith.base.contexts import StartStopContext
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import is_loopback
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
@@ -31,7 +31,7 @@ _NOT_STARTED = "the admin service is not started; call start() first"
 _GRACE_S = 1.0
 
 
-class AdminServer(Running):
+class AdminServer(StartStopContext):
     """The server of a job's admin service. Start and stop it from the same thread."""
 
     def __init__(self, target: JobTarget, settings: AdminSection | None = None) -> None:
@@ -75,7 +75,7 @@ class AdminServer(Running):
             raise AdminStartError(
                 f"the admin service's address {error}; give it another port, or 0 for any free one"
             ) from error
-        self._server.health.announce(serving=True)
+        self._server.health.set_serving(serving=True)
 
     def stop(self, grace_s: float = _GRACE_S) -> None:
         """Reject new calls and wait up to grace_s for calls in flight. Safe to call at any time."""

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, TypeVar
 import grpc
 
 from trilith.base.errors import JobBusyError, PsError, SpecError
-from trilith.base.rpc.metadata import abort
+from trilith.base.rpc.metadata import abort_call
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
-from trilith.cluster.admin.messages import message_of, pausable_of, ranges_of
-from trilith.ps.net.grpc_errors import code_of, metadata_of
+from trilith.cluster.admin.messages import decode_pausable, decode_ranges, to_message
+from trilith.ps.net.grpc_errors import error_metadata, grpc_status_code
 from trilith.ps.store.names import is_snapshot_name
 from trilith.ps.store.serving_record import ModelSource
 
@@ -46,38 +46,38 @@ class AdminService(pb_grpc.AdminServicer):
 
     def __init__(self, target: JobTarget) -> None:
         self._target = target
-        self._operating = threading.BoundedSemaphore(MOST_OPERATIONS)
+        self._operation_permits = threading.BoundedSemaphore(MOST_OPERATIONS)
 
     def GetStatus(  # noqa: N802  # gRPC's names, here and below
         self, request: pb.GetStatusRequest, context: grpc.ServicerContext
     ) -> pb.JobStatus:
         del request
-        with _responding("status", context):
-            return message_of(pb.JobStatus, self._target.status())
+        with _errors_as_status("status", context):
+            return to_message(pb.JobStatus, self._target.status())
 
     def ListTables(  # noqa: N802
         self, request: pb.ListTablesRequest, context: grpc.ServicerContext
     ) -> pb.ListTablesResponse:
         del request
-        with _responding("tables", context):
+        with _errors_as_status("tables", context):
             tables = self._target.tables()
             return pb.ListTablesResponse(
-                tables=[message_of(pb.TableStatus, table) for table in tables]
+                tables=[to_message(pb.TableStatus, table) for table in tables]
             )
 
     def InspectFid(  # noqa: N802
         self, request: pb.InspectFidRequest, context: grpc.ServicerContext
     ) -> pb.InspectFidResponse:
-        with _responding("inspect fid", context):
+        with _errors_as_status("inspect fid", context):
             table = request.table if request.HasField("table") else None
             feature = request.feature if request.HasField("feature") else None
             rows = self._target.inspect_fid(request.fid, table, feature)
-            return pb.InspectFidResponse(rows=[message_of(pb.InspectedRow, row) for row in rows])
+            return pb.InspectFidResponse(rows=[to_message(pb.InspectedRow, row) for row in rows])
 
     def InspectSlot(  # noqa: N802
         self, request: pb.InspectSlotRequest, context: grpc.ServicerContext
     ) -> pb.InspectSlotResponse:
-        with _responding("inspect slot", context):
+        with _errors_as_status("inspect slot", context):
             slot: int | str = request.slot
             if request.HasField("feature"):
                 slot = request.feature
@@ -90,16 +90,16 @@ class AdminService(pb_grpc.AdminServicer):
                 slot, table, request.rows, "weight" if request.heaviest else "seen"
             )
             return pb.InspectSlotResponse(
-                slots=[message_of(pb.InspectedSlot, slot) for slot in slots]
+                slots=[to_message(pb.InspectedSlot, slot) for slot in slots]
             )
 
     def ListCheckpoints(  # noqa: N802
         self, request: pb.ListCheckpointsRequest, context: grpc.ServicerContext
     ) -> pb.ListCheckpointsResponse:
         del request
-        with _responding("snapshot list", context):
+        with _errors_as_status("snapshot list", context):
             checkpoints = [
-                message_of(pb.Checkpoint, checkpoint) for checkpoint in self._target.checkpoints()
+                to_message(pb.Checkpoint, checkpoint) for checkpoint in self._target.checkpoints()
             ]
             return pb.ListCheckpointsResponse(checkpoints=checkpoints)
 
@@ -112,29 +112,31 @@ class AdminService(pb_grpc.AdminServicer):
                     f"a snapshot cannot be called {request.name!r}; use up to 100 letters, digits, "
                     "dots and dashes"
                 )
-            return message_of(pb.Checkpoint, self._target.create_snapshot(request.name))
+            return to_message(pb.Checkpoint, self._target.create_snapshot(request.name))
 
-        return self._operate(f"snapshot create {request.name}", context, work)
+        return self._run_operation(f"snapshot create {request.name}", context, work)
 
     def Prune(  # noqa: N802
         self, request: pb.PruneRequest, context: grpc.ServicerContext
     ) -> pb.PruneReport:
         def work() -> pb.PruneReport:
-            return message_of(pb.PruneReport, self._target.prune(dry_run=request.dry_run))
+            return to_message(pb.PruneReport, self._target.prune(dry_run=request.dry_run))
 
-        return self._operate("prune", context, work, dry_run=request.dry_run)
+        return self._run_operation("prune", context, work, dry_run=request.dry_run)
 
     def Rollback(  # noqa: N802
         self, request: pb.RollbackRequest, context: grpc.ServicerContext
     ) -> pb.RollbackReport:
         def work() -> pb.RollbackReport:
-            skips = {partition: ranges_of(ranges) for partition, ranges in request.skips.items()}
+            skips = {
+                partition: decode_ranges(ranges) for partition, ranges in request.skips.items()
+            }
             for partition, ranges in skips.items():
                 _check_ranges(partition, ranges)
             report = self._target.rollback(request.epoch, skips, dry_run=request.dry_run)
-            return message_of(pb.RollbackReport, report)
+            return to_message(pb.RollbackReport, report)
 
-        return self._operate(
+        return self._run_operation(
             f"rollback to epoch {request.epoch}", context, work, dry_run=request.dry_run
         )
 
@@ -143,38 +145,40 @@ class AdminService(pb_grpc.AdminServicer):
     ) -> pb.ReshardReport:
         def work() -> pb.ReshardReport:
             report = self._target.reshard(request.shards, dry_run=request.dry_run)
-            return message_of(pb.ReshardReport, report)
+            return to_message(pb.ReshardReport, report)
 
-        return self._operate(f"reshard to {request.shards}", context, work, dry_run=request.dry_run)
+        return self._run_operation(
+            f"reshard to {request.shards}", context, work, dry_run=request.dry_run
+        )
 
     def Scale(self, request: pb.ScaleRequest, context: grpc.ServicerContext) -> pb.ScaleReport:  # noqa: N802
         def work() -> pb.ScaleReport:
             given = {field.name: count for field, count in request.ListFields()}
-            return message_of(pb.ScaleReport, self._target.scale(**given))
+            return to_message(pb.ScaleReport, self._target.scale(**given))
 
-        return self._operate("scale", context, work)
+        return self._run_operation("scale", context, work)
 
     def Failover(  # noqa: N802
         self, request: pb.FailoverRequest, context: grpc.ServicerContext
     ) -> pb.FailoverReport:
         def work() -> pb.FailoverReport:
-            return message_of(pb.FailoverReport, self._target.failover(request.shard))
+            return to_message(pb.FailoverReport, self._target.failover(request.shard))
 
-        return self._operate(f"failover of shard {request.shard}", context, work)
+        return self._run_operation(f"failover of shard {request.shard}", context, work)
 
     def Pause(  # noqa: N802
         self, request: pb.PauseRequest, context: grpc.ServicerContext
     ) -> pb.PauseResponse:
         """Pause training or publishing without waiting for running operations."""
-        with _responding("pause", context):
-            self._target.pause(pausable_of(request.what))
+        with _errors_as_status("pause", context):
+            self._target.pause(decode_pausable(request.what))
             return pb.PauseResponse()
 
     def Resume(  # noqa: N802
         self, request: pb.ResumeRequest, context: grpc.ServicerContext
     ) -> pb.ResumeResponse:
-        with _responding("resume", context):
-            self._target.resume(pausable_of(request.what))
+        with _errors_as_status("resume", context):
+            self._target.resume(decode_pausable(request.what))
             return pb.ResumeResponse()
 
     def Expire(  # noqa: N802
@@ -184,25 +188,25 @@ class AdminService(pb_grpc.AdminServicer):
             dry_run = request.dry_run
             return pb.ExpireResponse(rows=self._target.expire(dry_run=dry_run), dry_run=dry_run)
 
-        return self._operate("expire", context, work, dry_run=request.dry_run)
+        return self._run_operation("expire", context, work, dry_run=request.dry_run)
 
     def Cancel(  # noqa: N802
         self, request: pb.CancelRequest, context: grpc.ServicerContext
     ) -> pb.CancelResponse:
-        with _responding("cancel", context):
+        with _errors_as_status("cancel", context):
             cancelled = self._target.cancel(request.name if request.HasField("name") else None)
-            return pb.CancelResponse(operation=message_of(pb.Operation, cancelled))
+            return pb.CancelResponse(operation=to_message(pb.Operation, cancelled))
 
     def ServeModels(  # noqa: N802
         self, request: pb.ServeModelsRequest, context: grpc.ServicerContext
     ) -> pb.Models:
         """List or change the served models, without waiting for other admin operations."""
         change = request.WhichOneof("change")
-        with _responding(f"models {change or 'list'}", context):
-            models = _serve_models(self._target, request)
-            return pb.Models(models=[message_of(pb.ServedModel, model) for model in models])
+        with _errors_as_status(f"models {change or 'list'}", context):
+            models = _apply_model_change(self._target, request)
+            return pb.Models(models=[to_message(pb.ServedModel, model) for model in models])
 
-    def _operate(
+    def _run_operation(
         self,
         name: str,
         context: grpc.ServicerContext,
@@ -211,13 +215,16 @@ class AdminService(pb_grpc.AdminServicer):
         dry_run: bool = False,
     ) -> _Response:
         """Run a long operation, and log it unless it is a dry run."""
-        with _responding(f"dry run of {name}" if dry_run else name, context), ExitStack() as stack:
-            if not self._operating.acquire(blocking=False):
+        with (
+            _errors_as_status(f"dry run of {name}" if dry_run else name, context),
+            ExitStack() as stack,
+        ):
+            if not self._operation_permits.acquire(blocking=False):
                 raise JobBusyError(
                     f"{MOST_OPERATIONS} operations are already running, so {name} was not started; try "
                     "again when one has ended"
                 )
-            stack.callback(self._operating.release)
+            stack.callback(self._operation_permits.release)
             if dry_run:
                 return work()
             logger.info("%s, requested by %s", name, context.peer())
@@ -227,22 +234,22 @@ class AdminService(pb_grpc.AdminServicer):
 
 
 @contextmanager
-def _responding(name: str, context: grpc.ServicerContext) -> Iterator[None]:
+def _errors_as_status(name: str, context: grpc.ServicerContext) -> Iterator[None]:
     """Convert any error to a gRPC status. Reject the call if the caller no longer waits for it."""
     if not context.is_active():
         message = "the deadline passed before the call began; nothing was done"
-        abort(context, grpc.StatusCode.DEADLINE_EXCEEDED, message)
+        abort_call(context, grpc.StatusCode.DEADLINE_EXCEEDED, message)
     try:
         yield
     except PsError as error:
-        context.set_trailing_metadata(metadata_of(error))
+        context.set_trailing_metadata(error_metadata(error))
         logger.info("%s rejected: %s", name, error)
-        abort(context, code_of(error), str(error))
+        abort_call(context, grpc_status_code(error), str(error))
     except Exception:
         incident = uuid.uuid4().hex
         logger.exception("%s failed, incident %s", name, incident)
         message = f"{name} failed in the job; its log has the details under {incident}"
-        abort(context, grpc.StatusCode.INTERNAL, message)
+        abort_call(context, grpc.StatusCode.INTERNAL, message)
 
 
 def _check_ranges(partition: str, ranges: Iterable[tuple[int, int]]) -> None:
@@ -253,7 +260,7 @@ def _check_ranges(partition: str, ranges: Iterable[tuple[int, int]]) -> None:
             )
 
 
-def _serve_models(job: JobTarget, request: pb.ServeModelsRequest) -> list[ServedModel]:
+def _apply_model_change(job: JobTarget, request: pb.ServeModelsRequest) -> list[ServedModel]:
     match request.WhichOneof("change"):
         case "add":
             add = request.add

@@ -37,32 +37,32 @@ def paused_workers(
     """
     by_s = job.clock.monotonic_s() + deadline_s
     while True:
-        number = job.barrier.raise_()  # 1
-        job.fleet.nudge()
+        number = job.barrier.request_pause()  # 1
+        job.fleet.request_heartbeat()
         try:
-            _wait_still(job, number, what, by_s, requested)  # 2
+            _wait_until_paused(job, number, what, by_s, requested)  # 2
             if _is_aligned(job, what, by_s, requested):  # 3
-                requested.goes_on()
+                requested.end_wait()
                 yield
                 return
         finally:
-            job.barrier.lower()  # 4
-            job.fleet.nudge()
+            job.barrier.release_pause()  # 4
+            job.fleet.request_heartbeat()
         if job.clock.monotonic_s() >= by_s:
             raise JobBusyError(
                 f"{what}: the shards are still at different stream offsets after {deadline_s:g} s, "
                 "because a replaced shard has not caught up; check the job's status and try again"
             )
-        requested.waits_for("a replaced shard to catch up")
+        requested.report_waiting("a replaced shard to catch up")
         if job.lifecycle.stopped.wait(_LEARN_S):
             raise JobBusyError(f"{what}: the coordinator has stopped; check the job's status")
 
 
-def _wait_still(
+def _wait_until_paused(
     job: CoordinatorContext, number: int, what: str, by_s: float, requested: WaitReporter
 ) -> None:
     while True:
-        missing = _moving(job, number)
+        missing = _unpaused_workers(job, number)
         if not missing:
             return
         left_s = by_s - job.clock.monotonic_s()
@@ -71,16 +71,16 @@ def _wait_still(
             raise JobBusyError(
                 f"{what}: worker(s) {listed} did not pause in time; check the job's status and try again"
             )
-        requested.waits_for(f"worker(s) {', '.join(map(str, missing))} to pause")
+        requested.report_waiting(f"worker(s) {', '.join(map(str, missing))} to pause")
         # A dead worker sends no heartbeat, so poll too.
-        job.members.wait_for(lambda: not _moving(job, number), min(left_s, _POLL_S))
+        job.members.wait_for(lambda: not _unpaused_workers(job, number), min(left_s, _POLL_S))
 
 
-def _moving(job: CoordinatorContext, number: int) -> list[int]:
+def _unpaused_workers(job: CoordinatorContext, number: int) -> list[int]:
     """Return the live workers that have not yet confirmed the pause request `number`."""
     found = []
     for worker in range(job.fleet.workers):
-        process, heartbeat = job.fleet.worker_process(worker), job.members.worker(worker)
+        process, heartbeat = job.fleet.worker_process(worker), job.members.last_heartbeat(worker)
         if process is None or not job.compatibility.allows_worker(worker):
             continue
         if heartbeat is not None and heartbeat.process != process:
@@ -94,13 +94,13 @@ def _moving(job: CoordinatorContext, number: int) -> list[int]:
 
 def _is_aligned(job: CoordinatorContext, what: str, by_s: float, requested: WaitReporter) -> bool:
     """Return whether all shards are at the same stream offsets. Raises JobBusyError if a shard has no leader."""
-    while not job.leaders.wait_whole(_POLL_S):
+    while not job.leaders.wait_for_leaders(_POLL_S):
         if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.is_set():
             raise JobBusyError(f"{what}: a shard has no leader; check the job's status")
-        requested.waits_for("every shard to have a leader")
-    answers = job.fanout.each(
+        requested.report_waiting("every shard to have a leader")
+    answers = job.fanout.call_all(
         "report its position",
-        job.leaders.all(),
+        job.leaders.by_shard(),
         lambda _, led: led.instance.port.hello(),
         _CALL_TIMEOUT_S,
     )

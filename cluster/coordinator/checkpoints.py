@@ -15,14 +15,14 @@ from trilith.base.errors import (
     ShardUnavailableError,
     StaleTermError,
     StoreError,
-    fault_of,
+    error_signature,
 )
-from trilith.cluster.coordinator.leaders import while_progressing
+from trilith.cluster.coordinator.leaders import extend_while_progressing
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
-from trilith.cluster.coordinator.pace import beat_s, is_slowed
-from trilith.ingest.sources.passes import name_in_source
+from trilith.cluster.coordinator.pace import heartbeat_s, is_throttled
+from trilith.ingest.sources.passes import strip_pass_suffix
 from trilith.ps.store.writer import WrittenEpoch
-from trilith.worker.state import state_in
+from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -49,7 +49,7 @@ _POLL_S = 0.1
 
 
 @dataclass(slots=True)
-class _Saved:
+class _SavedBlocks:
     """The model updates that the shard leaders saved for one checkpoint, by shard.
 
     If `is_cut` is True, the workers were paused for the checkpoint, and `counted` is their state at the time.
@@ -81,8 +81,8 @@ class Checkpoints:
         self._job = job
         self._suspect = suspect
         self._restore = restore
-        self._committing = threading.RLock()
-        self._sealing = threading.Lock()
+        self._commit_lock = threading.RLock()
+        self._seal_lock = threading.Lock()
         self._rows: dict[int, Mapping[str, int]] = {}
         self._last_errors: dict[int, str] = {}
         # A counter that is incremented to ask the workers to report their state for a checkpoint.
@@ -95,26 +95,26 @@ class Checkpoints:
 
     @property
     def _store(self) -> CheckpointStore:
-        return self._job.store.checkpoints("a checkpoint")
+        return self._job.store.require_store("a checkpoint")
 
     @contextmanager
-    def alone(self, requested: WaitReporter = NO_REPORTER) -> Iterator[None]:
+    def exclusive(self, requested: WaitReporter = NO_REPORTER) -> Iterator[None]:
         """Wait for any running checkpoint, then block new ones. Raises OperationCancelledError."""
-        while not self._committing.acquire(timeout=_POLL_S):
-            requested.waits_for("the current checkpoint to be saved")
+        while not self._commit_lock.acquire(timeout=_POLL_S):
+            requested.report_waiting("the current checkpoint to be saved")
         try:
-            requested.goes_on()
+            requested.end_wait()
             yield
         finally:
-            self._committing.release()
+            self._commit_lock.release()
 
     def seal(self, deadline_s: float = _SEAL_S) -> int:
         """Create a model version on every shard that has a leader, and return its number.
 
         Shards that do not respond in time are skipped. Training continues meanwhile.
         """
-        with self._alone_sealing():
-            return self._seal("seal", deadline_s, self._job.epochs.next()).at
+        with self._sealing_lock():
+            return self._seal_shards("seal", deadline_s, self._job.epochs.next_epoch()).at
 
     def commit(
         self,
@@ -135,14 +135,14 @@ class Checkpoints:
         FencedError, StaleTermError, StoreError, OperationCancelledError and, if `whole` is set, the shard
         servers' errors.
         """
-        with self.alone(requested), self._store.attempt():
-            saved = self._saved(whole=whole, requested=requested)
+        with self.exclusive(requested), self._store.timed_call():
+            saved = self._seal_and_save(whole=whole, requested=requested)
             if not saved.heads() and not self._store.is_in_doubt:
                 return None
-            counted = self._counted_in(saved)
+            counted = self._worker_state_for(saved)
             if not is_wanted():
                 return None
-            self._drop_replaced(saved, whole=whole)
+            self._drop_replaced_blocks(saved, whole=whole)
             return self._commit(saved, counted, self._job.ownership.skips)  # 4
 
     def commit_all(
@@ -156,83 +156,86 @@ class Checkpoints:
 
         If given, `worker` replaces the serialized worker state, and `skips` the offset ranges to skip.
         """
-        with self.alone(requested):
-            saved, job = self._saved(whole=True, requested=requested), self._job
-            worker = self._counted_in(saved) if worker is None else worker
-            self._drop_replaced(saved, whole=True)
+        with self.exclusive(requested):
+            saved, job = self._seal_and_save(whole=True, requested=requested), self._job
+            worker = self._worker_state_for(saved) if worker is None else worker
+            self._drop_replaced_blocks(saved, whole=True)
             return self._commit(saved, worker, job.ownership.skips if skips is None else skips)
 
     def commit_chains(self) -> Manifest:
         """Commit a checkpoint from the shard files already in the store, without saving new changes."""
-        with self._committing:
+        with self._commit_lock:
             job = self._job
-            saved = _Saved(job.epochs.next(), {})
-            return self._commit(saved, self._counted(), job.ownership.skips)
+            saved = _SavedBlocks(job.epochs.next_epoch(), {})
+            return self._commit(saved, self._current_worker_state(), job.ownership.skips)
 
-    def commit_counted(self) -> None:
+    def commit_latest_metrics(self) -> None:
         """Commit another checkpoint if the newest one lacks the workers' latest metrics."""
-        with self._committing:
-            newest, state = self._store.newest, self._job.members.merged()
-            known = None if newest is None else state_in(newest)
+        with self._commit_lock:
+            newest, state = self._store.newest, self._job.members.merged_state()
+            known = None if newest is None else read_worker_state(newest)
             if known is not None and state is not None and known.positions != state.positions:
                 self.commit_chains()
 
-    def _saved(self, *, whole: bool, requested: WaitReporter) -> _Saved:
+    def _seal_and_save(self, *, whole: bool, requested: WaitReporter) -> _SavedBlocks:
         job = self._job
-        with self._alone_sealing():
-            epoch, is_cut, counted = job.epochs.next(), False, None
+        with self._sealing_lock():
+            epoch, is_cut, counted = job.epochs.next_epoch(), False, None
             if job.fleet.stops_at_checkpoints:
-                is_cut, counted = self._cut_between_batches(epoch)
-            saved = self._seal(  # 1
+                is_cut, counted = self._seal_between_batches(epoch)
+            saved = self._seal_shards(  # 1
                 "seal a checkpoint", _SEAL_S, epoch, whole=whole, requested=requested
             )
         saved.is_cut, saved.counted = is_cut, counted
-        self._save(saved, whole=whole, requested=requested)  # 2
+        self._save_shards(saved, whole=whole, requested=requested)  # 2
         return saved
 
-    def _alone_sealing(self) -> AbstractContextManager[object]:
+    def _sealing_lock(self) -> AbstractContextManager[object]:
         """Return a lock that serializes model version creation, or a no-op if workers never pause."""
-        return self._sealing if self._job.fleet.stops_at_checkpoints else nullcontext()
+        return self._seal_lock if self._job.fleet.stops_at_checkpoints else nullcontext()
 
-    def _cut_between_batches(self, epoch: int) -> tuple[bool, WorkerState | None]:
+    def _seal_between_batches(self, epoch: int) -> tuple[bool, WorkerState | None]:
         """Create a model version on all shards while the workers are paused between batches.
 
         Returns (True, the workers' state), or (False, None) if a worker takes too long to pause.
         """
         job = self._job
         # Errors of this call and of the cut are ignored, because they recur when the epoch is sealed.
-        job.fanout.each(
+        job.fanout.call_all(
             "allocate memory for a checkpoint",
-            job.leaders.all(),
+            job.leaders.by_shard(),
             lambda _, leader: leader.instance.port.prepare_seal(job.term),
             _SEAL_S,
         )
         now_us = job.clock.now_us()
         self.state_request += 1
         self.is_cutting = True
-        job.fleet.nudge()
+        job.fleet.request_heartbeat()
         try:
             for _ in range(_STOP_LOOKS):
-                if job.members.wait_for(self._have_stopped, _STOP_POLL_S):
+                if job.members.wait_for(self._are_workers_paused, _STOP_POLL_S):
                     break
             else:
                 return False, None
-            job.fanout.each(
+            job.fanout.call_all(
                 "cut",
-                job.leaders.all(),
+                job.leaders.by_shard(),
                 lambda _, leader: leader.instance.port.cut(job.term, epoch, now_us),
                 _SEAL_S,
             )
-            return True, job.members.merged()
+            return True, job.members.merged_state()
         finally:
             self.is_cutting = False
-            job.fleet.nudge()
+            job.fleet.request_heartbeat()
 
-    def _have_stopped(self) -> bool:
+    def _are_workers_paused(self) -> bool:
         """Return whether every live worker is paused between two batches and has reported its state."""
         job = self._job
         for worker in range(job.fleet.workers):
-            process, heartbeat = job.fleet.worker_process(worker), job.members.worker(worker)
+            process, heartbeat = (
+                job.fleet.worker_process(worker),
+                job.members.last_heartbeat(worker),
+            )
             if process is not None and (
                 heartbeat is None
                 or (heartbeat.process, heartbeat.responded) != (process, self.state_request)
@@ -240,27 +243,27 @@ class Checkpoints:
                 return False
         return True
 
-    def _counted_in(self, saved: _Saved) -> bytes | None:
+    def _worker_state_for(self, saved: _SavedBlocks) -> bytes | None:
         if saved.is_cut:
             return None if saved.counted is None else saved.counted.encode()
-        self._wait_counted(saved.heads())  # 3
-        return self._counted()
+        self._wait_for_worker_state(saved.heads())  # 3
+        return self._current_worker_state()
 
-    def _counted(self) -> bytes | None:
-        state = self._job.members.merged()
+    def _current_worker_state(self) -> bytes | None:
+        state = self._job.members.merged_state()
         return None if state is None else state.encode()
 
-    def _commit(self, saved: _Saved, worker: bytes | None, skips: Skips) -> Manifest:
+    def _commit(self, saved: _SavedBlocks, worker: bytes | None, skips: Skips) -> Manifest:
         n_bytes = sum(block.n_bytes for block in saved.blocks.values())
-        rows = _summed([self._rows[shard] for shard in sorted(self._rows)])
+        rows = _sum_row_counts([self._rows[shard] for shard in sorted(self._rows)])
         written = WrittenEpoch(saved.heads(), n_bytes, saved.at, worker, skips, rows)
         return self._store.commit(written)
 
-    def forget_rows(self) -> None:
+    def clear_row_counts(self) -> None:
         """Forget the row counts of the old shards after resharding."""
         self._rows.clear()
 
-    def _seal(
+    def _seal_shards(
         self,
         what: str,
         deadline_s: float,
@@ -268,62 +271,62 @@ class Checkpoints:
         *,
         whole: bool = False,
         requested: WaitReporter = NO_REPORTER,
-    ) -> _Saved:
+    ) -> _SavedBlocks:
         job, now_us = self._job, self._job.clock.now_us()
-        led = job.leaders.all()
+        led = job.leaders.by_shard()
         self.seals, self.sealed_s = self.seals + 1, job.clock.monotonic_s()
-        if whole and len(led) < job.shards:
+        if whole and len(led) < job.shard_count:
             raise ShardUnavailableError("a shard", "its leader is being replaced")
-        answers = job.fanout.each(
+        answers = job.fanout.call_all(
             what,
             led,
             lambda _, leader: leader.instance.port.seal(job.term, epoch, now_us),
             deadline_s,
             requested,
             # The next periodic version does not wait for a slow shard.
-            while_progressing("seal") if deadline_s >= _SEAL_S else None,
+            extend_while_progressing("seal") if deadline_s >= _SEAL_S else None,
         )
         for cursor in answers.results.values():
             job.epochs.record(cursor.epoch)
-        self._handle(answers.errors)
+        self._handle_leader_errors(answers.errors)
         if whole:
-            answers.raise_first()
-        return _Saved(epoch, {shard: led[shard] for shard in answers.results})
+            answers.raise_first_error()
+        return _SavedBlocks(epoch, {shard: led[shard] for shard in answers.results})
 
-    def _save(self, saved: _Saved, *, whole: bool, requested: WaitReporter) -> None:
+    def _save_shards(self, saved: _SavedBlocks, *, whole: bool, requested: WaitReporter) -> None:
         job = self._job
         after = {chain.shard: chain.cursor for chain in self._store.chains}
         upto = saved.at if saved.is_cut else None
-        answers = job.saving.each(
+        answers = job.saving.call_all(
             "save",
             saved.led,
             lambda shard, leader: leader.instance.port.save(job.term, after[shard], upto),
             _SAVE_S,
             requested,
-            while_progressing("save"),
+            extend_while_progressing("save"),
         )
-        self._handle(answers.errors)
+        self._handle_leader_errors(answers.errors)
         if whole:
-            answers.raise_first()
+            answers.raise_first_error()
         saved.blocks = dict(answers.results)
         for shard in saved.heads():
             self._last_errors.pop(shard, None)
-        self._drop_replaced(saved, whole=whole)
+        self._drop_replaced_blocks(saved, whole=whole)
         self._rows |= {shard: block.rows for shard, block in saved.blocks.items()}
 
-    def _drop_replaced(self, saved: _Saved, *, whole: bool) -> None:
+    def _drop_replaced_blocks(self, saved: _SavedBlocks, *, whole: bool) -> None:
         """Discard changes saved by shard leaders that were since replaced, as a new leader cannot build on
         them.
 
         If a leader is replaced while the manifest is written, the new leader is restored from the store.
         """
         for shard in list(saved.blocks):
-            if self._job.leaders.of(shard) is not saved.led[shard]:
+            if self._job.leaders.leader_of(shard) is not saved.led[shard]:
                 if whole:
                     raise ShardUnavailableError(f"shard {shard}", "its leader is being replaced")
                 del saved.blocks[shard]
 
-    def _handle(self, errors: Mapping[int, PsError]) -> None:
+    def _handle_leader_errors(self, errors: Mapping[int, PsError]) -> None:
         """Handle each shard leader's error with a restore, a health check or a log message."""
         for shard, error in errors.items():
             match error:
@@ -336,20 +339,20 @@ class Checkpoints:
                     self._suspect(shard)
                 case StoreError():
                     self._store.record_failure(str(error))
-                    self._report(shard, error)
+                    self._log_fault_once(shard, error)
                 case _:
-                    self._report(shard, error)
+                    self._log_fault_once(shard, error)
 
-    def _report(self, shard: int, error: PsError) -> None:
+    def _log_fault_once(self, shard: int, error: PsError) -> None:
         """Log a fault once, however many shards and checkpoints it affects."""
-        fault = fault_of(str(error))
+        fault = error_signature(str(error))
         if fault not in tuple(self._last_errors.values()):
             self._job.notify(f"shard {shard} was not saved: {error}")
         self._last_errors[shard] = fault
 
-    def _wait_counted(self, heads: Mapping[int, Block]) -> None:
+    def _wait_for_worker_state(self, heads: Mapping[int, Block]) -> None:
         job = self._job
-        live, owned = job.ownership.live(), job.ownership.owned()
+        live, owned = job.ownership.live_workers(), job.ownership.partition_owners()
         stood = {chain.shard: chain.positions for chain in self._store.chains}
         moved: dict[str, int] = {}
         for shard, head in heads.items():
@@ -364,16 +367,16 @@ class Checkpoints:
             partition: at
             for partition, at in moved.items()
             # A partition's owner reads it in every pass, under a different name each time.
-            if owned.get(partition, owned.get(name_in_source(partition))) in live
+            if owned.get(partition, owned.get(strip_pass_suffix(partition))) in live
         }
         # In a large job, a request would cost an extra heartbeat from every worker. The regular ones come as soon.
-        between_s = beat_s(job.fleet.workers) if is_slowed(job.fleet.workers) else 0.0
-        if not job.members.wait_counted(awaited, 2 * between_s):
+        between_s = heartbeat_s(job.fleet.workers) if is_throttled(job.fleet.workers) else 0.0
+        if not job.members.wait_for_metrics(awaited, 2 * between_s):
             self.state_request += 1
-            job.members.wait_counted(awaited, _COUNTED_S + between_s)
+            job.members.wait_for_metrics(awaited, _COUNTED_S + between_s)
 
 
-def _summed(parts: list[Mapping[str, int]]) -> dict[str, int]:
+def _sum_row_counts(parts: list[Mapping[str, int]]) -> dict[str, int]:
     total: dict[str, int] = {}
     for part in parts:
         for table, rows in part.items():

@@ -30,23 +30,23 @@ class ProcessIdentity(Protocol):
         ...
 
 
-class Compatibility:
+class CodeVersionCheck:
     """A check that every process has the job's code fingerprint. Thread-safe."""
 
     def __init__(self, fingerprint: str, notify: Callable[[str], None]) -> None:
         self._fingerprint = fingerprint
         self._notify = notify
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         self._rejected: dict[str, tuple[str, CodeMismatchError]] = {}
 
-    def admits(self, where: str, member: ProcessIdentity) -> bool:
+    def check_process(self, where: str, member: ProcessIdentity) -> bool:
         """Return whether a process runs the job's code. A mismatch is recorded under the name `where`."""
         if member.fingerprint == self._fingerprint:
-            with self._changing:
+            with self._lock:
                 self._rejected.pop(where, None)
             return True
         error = CodeMismatchError(where, member.node, self._fingerprint, member.fingerprint)
-        with self._changing:
+        with self._lock:
             known = self._rejected.get(where)
             self._rejected[where] = (member.process, error)
         if known is None or known[0] != member.process:
@@ -54,9 +54,9 @@ class Compatibility:
         return False
 
     def allows_worker(self, worker: int) -> bool:
-        return self.rejection(f"worker {worker}") is None
+        return self.rejection_reason(f"worker {worker}") is None
 
-    def rejection(self, where: str) -> CodeMismatchError | None:
+    def rejection_reason(self, where: str) -> CodeMismatchError | None:
         """Return why the named process was rejected, or None."""
         found = self._rejected.get(where)
         return None if found is None else found[1]

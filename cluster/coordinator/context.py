@@ -7,18 +7,18 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FencedError, PsError, StaleTermError
-from trilith.ps.store.inventory import age_order
+from trilith.ps.store.inventory import age_sort_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from trilith.base.clock import Clock
-    from trilith.cluster.coordinator.compatibility import Compatibility
+    from trilith.cluster.coordinator.compatibility import CodeVersionCheck
     from trilith.cluster.coordinator.fanout import Fanout
     from trilith.cluster.coordinator.fleet import Fleet
-    from trilith.cluster.coordinator.leaders import Leaders
+    from trilith.cluster.coordinator.leaders import LeaderRegistry
     from trilith.cluster.coordinator.members import Members
-    from trilith.cluster.coordinator.ownership import Ownership
+    from trilith.cluster.coordinator.ownership import PartitionOwnership
     from trilith.cluster.coordinator.store import JobStore
     from trilith.job.plan import Plan
     from trilith.ps.block.block import Cursor
@@ -31,20 +31,20 @@ class EpochSequence:
     """A counter that issues model version numbers to all shards and never reuses one. Thread-safe."""
 
     def __init__(self, newest: int = 0) -> None:
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         self.newest = newest
 
-    def next(self) -> int:
-        with self._changing:
+    def next_epoch(self) -> int:
+        with self._lock:
             self.newest += 1
             return self.newest
 
     def record(self, epoch: int) -> None:
-        with self._changing:
+        with self._lock:
             self.newest = max(self.newest, epoch)
 
 
-class Barrier:
+class PauseBarrier:
     """A reference-counted request for workers to pause. Thread-safe.
 
     Each pause has a unique number, which workers send back to confirm that they have paused.
@@ -52,27 +52,27 @@ class Barrier:
 
     def __init__(self, first: int = 0) -> None:
         """Set up pause requests. `first` must exceed the ID of every pause of an earlier coordinator."""
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         self._number = first
-        self._wanted = 0
+        self._request_count = 0
 
     @property
-    def number(self) -> int | None:
+    def request_id(self) -> int | None:
         """The ID of the current request for workers to pause, or None if they may train."""
-        with self._changing:
-            return self._number if self._wanted else None
+        with self._lock:
+            return self._number if self._request_count else None
 
-    def raise_(self) -> int:
+    def request_pause(self) -> int:
         """Request a pause, and return the number that paused workers report in their heartbeats."""
-        with self._changing:
-            if self._wanted == 0:
+        with self._lock:
+            if self._request_count == 0:
                 self._number += 1
-            self._wanted += 1
+            self._request_count += 1
             return self._number
 
-    def lower(self) -> None:
-        with self._changing:
-            self._wanted -= 1
+    def release_pause(self) -> None:
+        with self._lock:
+            self._request_count -= 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,10 +106,10 @@ class Publishing:
         """The checkpoint of the job's own model that replicas must serve, or None to keep their weights."""
         hold = self.hold
         found = (self.pinned, None if hold is None else hold.checkpoint)
-        return min((at for at in found if at is not None), key=age_order, default=None)
+        return min((at for at in found if at is not None), key=age_sort_key, default=None)
 
     @property
-    def is_on(self) -> bool:
+    def is_enabled(self) -> bool:
         return not self.is_paused and self.hold is None
 
 
@@ -150,12 +150,12 @@ class CoordinatorContext:
     plan: Plan
     fleet: Fleet
     store: JobStore
-    leaders: Leaders
+    leaders: LeaderRegistry
     epochs: EpochSequence
     members: Members
-    ownership: Ownership
-    barrier: Barrier
-    compatibility: Compatibility
+    ownership: PartitionOwnership
+    barrier: PauseBarrier
+    compatibility: CodeVersionCheck
     fanout: Fanout
     saving: Fanout
     clock: Clock
@@ -170,7 +170,7 @@ class CoordinatorContext:
         return self.store.term
 
     @property
-    def shards(self) -> int:
+    def shard_count(self) -> int:
         return len(self.layout.specs)
 
     def record(self, status: ShardServerStatus) -> None:

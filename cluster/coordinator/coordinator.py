@@ -8,41 +8,41 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError, StoreError
 from trilith.base.fingerprint import code_fingerprint
-from trilith.base.priority import run_behind_training
-from trilith.base.units import Routine
+from trilith.base.priority import run_below_training
+from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.checkpoints import Checkpoints
-from trilith.cluster.coordinator.compatibility import Compatibility
+from trilith.cluster.coordinator.compatibility import CodeVersionCheck
 from trilith.cluster.coordinator.context import (
-    Barrier,
     CoordinatorContext,
     EpochSequence,
     Lifecycle,
+    PauseBarrier,
     Publishing,
     ShardLayout,
 )
 from trilith.cluster.coordinator.fanout import Fanout
-from trilith.cluster.coordinator.heartbeats import Heartbeats
+from trilith.cluster.coordinator.heartbeats import HeartbeatHandler
 from trilith.cluster.coordinator.history import HistorySwitch
-from trilith.cluster.coordinator.holds import Holds
+from trilith.cluster.coordinator.holds import HoldManager
 from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
-from trilith.cluster.coordinator.leaders import Leaders
-from trilith.cluster.coordinator.leadership import Leadership
+from trilith.cluster.coordinator.leaders import LeaderRegistry
+from trilith.cluster.coordinator.leadership import LeaderElector
 from trilith.cluster.coordinator.members import Members
-from trilith.cluster.coordinator.model_choice import ModelChoice
-from trilith.cluster.coordinator.operation_tracker import Operations
-from trilith.cluster.coordinator.ownership import Ownership, Partitions
+from trilith.cluster.coordinator.model_choice import ServedModelSet
+from trilith.cluster.coordinator.operation_tracker import OperationTracker
+from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
-from trilith.cluster.coordinator.recovery import Recovery, fit_plan, recover
+from trilith.cluster.coordinator.recovery import Recovery, adapt_plan, plan_recovery
 from trilith.cluster.coordinator.schedule import Schedule
 from trilith.cluster.coordinator.standbys import Standbys
 from trilith.cluster.coordinator.store import NoStore
-from trilith.cluster.coordinator.stream_state import reset_metrics_notes, uneven_partitions
+from trilith.cluster.coordinator.stream_state import describe_metric_resets, uneven_partitions
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.job.recipe.delay import waiting_folder
 from trilith.ps.store.resume import ResumeSpec
-from trilith.ps.store.retired import with_retired
-from trilith.worker.state import state_in
+from trilith.ps.store.retired import load_retired
+from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -113,32 +113,32 @@ class Coordinator:
                 successor=successor,
                 is_current=is_current,
                 is_replaced=is_replaced,
-                on_kept=partial(_keep, plan, partitions),
+                on_kept=partial(_release_unneeded_records, plan, partitions),
                 run_tasks=fleet.run_store_tasks,
             )
             try:
                 wanted = resume_from or ResumeSpec()
-                with store.reading() as catalog:
-                    fitted = fit_plan(plan, catalog, ResumeSpec() if successor else wanted)
+                with store.open_catalog() as catalog:
+                    fitted = adapt_plan(plan, catalog, ResumeSpec() if successor else wanted)
                 plan = fitted.plan.with_pinned_encoders()
                 changes, start = fitted.changes, fitted.start
-                recovery = recover(plan, store, wanted, successor=successor, start=start)  # 2
+                recovery = plan_recovery(plan, store, wanted, successor=successor, start=start)  # 2
                 if plan.definition is not None and not successor:
-                    store.keep_definition(plan.definition)
+                    store.save_definition(plan.definition)
             except BaseException:
                 store.close()
                 raise
         self.plan = plan
         members = Members(clock, fleet.workers, fleet.replicas)
-        compatibility = Compatibility(code_fingerprint(), notify)
+        compatibility = CodeVersionCheck(code_fingerprint(), notify)
         self.job = CoordinatorContext(
             plan=plan,
             fleet=fleet,
             store=store,
-            leaders=Leaders(store.term, len(recovery.specs)),
+            leaders=LeaderRegistry(store.term, len(recovery.specs)),
             epochs=EpochSequence(recovery.newest),
             members=members,
-            ownership=Ownership(
+            ownership=PartitionOwnership(
                 fleet,
                 members,
                 self._partitions,
@@ -147,59 +147,61 @@ class Coordinator:
                 is_fit=compatibility.allows_worker,
                 parallelism=Parallelism(plan.train, fleet.shared_cpus),
             ),
-            barrier=Barrier(store.term * _BARRIERS_PER_TERM),
+            barrier=PauseBarrier(store.term * _BARRIERS_PER_TERM),
             compatibility=compatibility,
             fanout=Fanout(),
             # On a cluster these threads only wait, and a low-priority thread that holds the GIL stalls all
             # others.
-            saving=Fanout("save", run_behind_training if fleet.stops_at_checkpoints else None),
+            saving=Fanout("save", run_below_training if fleet.stops_at_checkpoints else None),
             clock=clock,
             notify=notify,
             layout=ShardLayout(recovery.specs),
             publishing=Publishing(),
             lifecycle=Lifecycle(notify),
         )
-        self.models = ModelChoice(self.job)
-        self.leadership = Leadership(self.job)
+        self.models = ServedModelSet(self.job)
+        self.leadership = LeaderElector(self.job)
         self.standbys = Standbys(self.job)
         self.supervisor = Supervisor(self.job, self.leadership, self.standbys)
         self.checkpoints = Checkpoints(
             self.job,
-            suspect=lambda shard: self.supervisor.suspect([shard]),
-            restore=lambda shard: self.leadership.ensure(shard, may_keep=False),
+            suspect=lambda shard: self.supervisor.report_unresponsive([shard]),
+            restore=lambda shard: self.leadership.ensure_leader(shard, may_keep=False),
         )
-        self.holds = Holds(self.job, self.models, self.checkpoints)
-        self.operations = Operations(clock, notify)
+        self.holds = HoldManager(self.job, self.models, self.checkpoints)
+        self.operations = OperationTracker(clock, notify)
         # The checkpoint that the latest rollback committed.
         self.rolled_back: Manifest | None = None
         self._is_new, self._is_successor = recovery.is_new, successor
-        self._heartbeats = Heartbeats(self.job, self.supervisor, self.checkpoints, self.models)
+        self._heartbeats = HeartbeatHandler(
+            self.job, self.supervisor, self.checkpoints, self.models
+        )
         self._threads: list[threading.Thread] = []
-        self._closing = threading.Lock()
-        store.begin(recovery.specs, recovery.chains, recovery.manifest)
+        self._close_lock = threading.Lock()
+        store.start_writer(recovery.specs, recovery.chains, recovery.manifest)
         try:
             if recovery.manifest is not None:
                 if start is None:
-                    self._take_up(recovery.manifest, (resume_from or ResumeSpec()).reset)
+                    self._restore_stream(recovery.manifest, (resume_from or ResumeSpec()).reset)
                 for line in () if successor else changes:
                     notify(line)
-            partitions.check()
+            partitions.check_history_not_empty()
             self.holds.restore(is_successor=successor)
             if plan.data_notes is not None and not successor:
                 for note in (*plan.warnings, *plan.data_notes(plan.source)):
                     notify(note)
             if self._is_new:
-                store.draw()  # base snapshots may have been written at the previous generation
+                store.next_generation()  # base snapshots may have been written at the previous generation
                 self.checkpoints.commit_chains()  # 3
         except BaseException:
             self._close()
             raise
         self._training = TrainingState(self.job)
-        self._last = LastCheckpoint(
-            self.job, self.checkpoints, self._training, self._heartbeats.end
+        self._last_checkpoint = LastCheckpoint(
+            self.job, self.checkpoints, self._training, self._heartbeats.request_exit
         )
         self.schedule = Schedule(self.job, self.checkpoints, self._training.is_worth_saving)
-        self._switch = (
+        self._history_switch = (
             None
             if partitions.staged is None
             else HistorySwitch(
@@ -208,65 +210,67 @@ class Coordinator:
         )
 
     def start(self, must_wait: Callable[[set[str]], bool] = lambda _: False) -> None:
-        """Create the shard instances and start the threads. Raises JobBusyError. See also wait_whole().
+        """Create the shard instances and start the threads. Raises JobBusyError. See also wait_for_leaders().
 
-        must_wait: Runs before partitions are assigned. A job that reads files needs Retirement.step here.
+        must_wait: Runs before partitions are assigned. A job that reads files needs OffsetRetirement.step here.
         """
         job = self.job
         if job.fleet.replicas:
-            self.models.begin()
+            self.models.start_serving()
             self.holds.save(wait_s=0.0)
-        job.fleet.resize(job.shards, _ROOM_S)
-        for shard in range(job.shards):
-            self.leadership.ensure(shard, may_keep=not self._is_new)
+        job.fleet.resize(job.shard_count, _ROOM_S)
+        for shard in range(job.shard_count):
+            self.leadership.ensure_leader(shard, may_keep=not self._is_new)
         # Extra shard instances are left over from an interrupted or recent resharding.
         self.supervisor.retire()
         threads: dict[str, Callable[[], None]] = {
             "supervise": self.supervisor.run,
-            "deal": partial(self.supervisor.deal, must_wait),
-            "watch": self.supervisor.watch,
+            "deal": partial(self.supervisor.run_assignment_loop, must_wait),
+            "watch": self.supervisor.run_watch_loop,
         }
         if self.plan.store is not None:
-            threads |= {"commit": self.schedule.commit, "lease": self.schedule.renew}
-        has_standbys = any(len(job.fleet.instances(shard)) > 1 for shard in range(job.shards))
+            threads |= {"commit": self.schedule.checkpoint_loop, "lease": self.schedule.lease_loop}
+        has_standbys = any(len(job.fleet.instances(shard)) > 1 for shard in range(job.shard_count))
         if self.plan.store is None or job.fleet.replicas or has_standbys:
             # Otherwise only checkpoints need epochs, and they seal their own.
-            threads["seal"] = self.schedule.seal
-        if self._switch is not None:
-            threads["history"] = self._switch.run
+            threads["seal"] = self.schedule.run_seal_loop
+        if self._history_switch is not None:
+            threads["history"] = self._history_switch.run
         for name, run in threads.items():
             thread = threading.Thread(target=run, name=name, daemon=True)
             thread.start()
             self._threads.append(thread)
         job.lifecycle.woken.set()
 
-    def wait_whole(self, timeout_s: float) -> None:
+    def wait_for_leaders(self, timeout_s: float) -> None:
         """Wait until every shard has a leader. At job start, a damaged checkpoint is replaced by an older
         one.
 
         After `timeout_s` without progress, raises CodeMismatchError if a shard's process was rejected, else
         JobBusyError. Raises NoCheckpointError if no checkpoint is readable.
         """
-        job, left_s = self.job, self.leadership.countdown(timeout_s)
+        job, left_s = self.job, self.leadership.make_stall_timer(timeout_s)
         tried: set[str] = set()
 
-        def has_news() -> bool:
+        def should_stop_waiting() -> bool:
             return bool(self.leadership.damaged - tried) or job.lifecycle.stopped.is_set()
 
-        while not job.leaders.wait_whole(left_s(), has_news):
-            if not has_news() and (left_s() or job.leaders.is_whole):
+        while not job.leaders.wait_for_leaders(left_s(), should_stop_waiting):
+            if not should_stop_waiting() and (left_s() or job.leaders.has_all_leaders):
                 continue
             damaged = set(self.leadership.damaged)
             if damaged <= tried or self._is_successor:
                 break
             tried |= damaged
-            self._go_on_from_older(damaged)
+            self._resume_from_intact(damaged)
         else:
             return
-        missing = [shard for shard in range(job.shards) if job.leaders.of(shard) is None]
+        missing = [
+            shard for shard in range(job.shard_count) if job.leaders.leader_of(shard) is None
+        ]
         for shard in missing:
             for instance in job.fleet.instances(shard):
-                rejection = job.compatibility.rejection(instance.name)
+                rejection = job.compatibility.rejection_reason(instance.name)
                 if rejection is not None:
                     raise rejection
         why = "; ".join(self.leadership.errors.get(shard, f"shard {shard}") for shard in missing)
@@ -280,7 +284,7 @@ class Coordinator:
     def is_finished(self) -> bool:
         """Whether the whole stream has been trained on. After a stop, only the last checkpoint counts."""
         return (
-            self._last.holds_all
+            self._last_checkpoint.holds_all
             if self.job.lifecycle.stopped.is_set()
             else self._training.is_finished
         )
@@ -288,18 +292,18 @@ class Coordinator:
     @property
     def history(self) -> HistoryProgress | None:
         """The progress of training on historical data, or None if the job has no history left to train on."""
-        return None if self._switch is None else self._switch.progress()
+        return None if self._history_switch is None else self._history_switch.progress()
 
     @property
-    def failure(self) -> WorkerHeartbeat | None:
+    def failed_heartbeat(self) -> WorkerHeartbeat | None:
         """The heartbeat of a worker that failed in its current assignment, or None."""
-        return self._training.failure
+        return self._training.failed_heartbeat
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
-        return self._heartbeats.of_worker(heartbeat)
+        return self._heartbeats.on_worker_heartbeat(heartbeat)
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
-        return self._heartbeats.of_replica(heartbeat)
+        return self._heartbeats.on_replica_heartbeat(heartbeat)
 
     def stop(self, *, to_end: bool = False) -> Manifest | None:
         """Stop the job gracefully, and return its last checkpoint. A second call has no effect.
@@ -319,13 +323,13 @@ class Coordinator:
         try:
             if self._training.has_unusable_data:
                 return job.store.newest
-            with self.operations.last("stop") as requested:
-                self._last.commit(requested, to_end=to_end)  # 1
+            with self.operations.track_shutdown("stop") as requested:
+                self._last_checkpoint.commit(requested, to_end=to_end)  # 1
         finally:
-            self._heartbeats.end()  # 2
-            job.fleet.nudge()
+            self._heartbeats.request_exit()  # 2
+            job.fleet.request_heartbeat()
             self._close()  # 3
-        if to_end and not self._last.holds_all:
+        if to_end and not self._last_checkpoint.holds_all:
             why = job.lifecycle.replaced or "a shard or a worker failed while the job was ending"
             raise StoreError(
                 f"the last checkpoint may lack the end of the stream: {why}. Run the same command again "
@@ -333,56 +337,58 @@ class Coordinator:
             )
         return job.store.newest
 
-    def abandon(self, join_s: float = _JOIN_S) -> None:
+    def simulate_crash(self, join_s: float = _JOIN_S) -> None:
         """Stop the coordinator as if it had crashed: save no checkpoint, and leave the store locked."""
-        self._end_threads(join_s)
+        self._stop_threads(join_s)
         if self.plan.store is not None:
-            self.job.store.checkpoints("ending").maintenance.close(join_s)
+            self.job.store.require_store("ending").maintenance.close(join_s)
 
-    def _take_up(self, manifest: Manifest, reset: tuple[str, ...] = ()) -> None:
+    def _restore_stream(self, manifest: Manifest, reset: tuple[str, ...] = ()) -> None:
         """Restore a checkpoint's stream offsets, offset ranges to skip, and training metrics."""
         job = self.job
-        positions = with_retired(job.store.checkpoints("resuming").location, manifest.positions)
-        self._partitions.take_up(positions, manifest.event_ts_us, self.plan.train.passes)
-        state = state_in(manifest)
+        positions = load_retired(job.store.require_store("resuming").location, manifest.positions)
+        self._partitions.resume_at(positions, manifest.event_ts_us, self.plan.train.passes)
+        state = read_worker_state(manifest)
         job.members.reset(state, job.term)
         job.ownership.skips = dict(manifest.skips)
         job.ownership.record_positions(manifest.positions)
         self._partitions.uneven = uneven_partitions(manifest)
         where = f"epoch {manifest.at.epoch}"
-        url = job.store.checkpoints("resuming").url
+        url = job.store.require_store("resuming").url
         if self._is_successor:
-            job.notify(Routine(f"took over at {where} from {url}"))
+            job.notify(RoutineMessage(f"took over at {where} from {url}"))
             return
         examples = 0 if state is None else state.examples
         without = f", and reset {', '.join(reset)}" if reset else ""
-        job.notify(Routine(f"resumed at {where}, {examples:,} examples, from {url}{without}"))
-        for what in reset_metrics_notes(state, self.plan.train.metrics):
+        job.notify(
+            RoutineMessage(f"resumed at {where}, {examples:,} examples, from {url}{without}")
+        )
+        for what in describe_metric_resets(state, self.plan.train.metrics):
             job.notify(f"reset on resume: {what}")
 
-    def _go_on_from_older(self, damaged: set[str]) -> None:
+    def _resume_from_intact(self, damaged: set[str]) -> None:
         """Resume from a checkpoint that needs none of the damaged files. Raises NoCheckpointError, StoreError."""
         job = self.job
-        store = job.store.checkpoints("resuming from an older checkpoint")
+        store = job.store.require_store("resuming from an older checkpoint")
         with self.leadership.suspended(_ROOM_S):
-            recovery = recover(
+            recovery = plan_recovery(
                 self.plan, store, ResumeSpec(), successor=self._is_successor, damaged=damaged
             )
             job.epochs.record(recovery.newest)
-            store.begin_chains(recovery.chains)
+            store.replace_chains(recovery.chains)
             store.resume_from(recovery.manifest)
             if recovery.manifest is not None:
-                self._take_up(recovery.manifest)
-            store.draw()
+                self._restore_stream(recovery.manifest)
+            store.next_generation()
             self.checkpoints.commit_chains()
-        for shard in range(job.shards):
-            self.leadership.ensure(shard, may_keep=False)
-        self.leadership.look_again()
+        for shard in range(job.shard_count):
+            self.leadership.ensure_leader(shard, may_keep=False)
+        self.leadership.retry_elections()
 
-    def _end_threads(self, join_s: float = _JOIN_S) -> None:
+    def _stop_threads(self, join_s: float = _JOIN_S) -> None:
         self.job.lifecycle.stopped.set()
         self.job.lifecycle.woken.set()
-        self.job.fleet.nudge()  # wakes threads that wait for a fleet change, if the fleet supports it
+        self.job.fleet.request_heartbeat()  # wakes threads that wait for a fleet change, if the fleet supports it
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(join_s)
@@ -391,13 +397,13 @@ class Coordinator:
         self.job.saving.close()
 
     def _close(self) -> None:
-        with self._closing:
-            self._end_threads()
+        with self._close_lock:
+            self._stop_threads()
             self.job.store.close()
 
 
-def _keep(plan: Plan, partitions: Partitions, positions: Positions) -> None:
+def _release_unneeded_records(plan: Plan, partitions: Partitions, positions: Positions) -> None:
     """Release the records and served values that no checkpoint at these stream offsets needs."""
-    partitions.keep(plan.name, positions, plan.train.passes)
+    partitions.retain_from(plan.name, positions, plan.train.passes)
     if plan.train.delay is not None:
-        waiting_folder(plan).keep(positions)
+        waiting_folder(plan).retain_from(positions)

@@ -29,7 +29,7 @@ class Election:
     candidate: Candidate
 
 
-def elect(
+def elect_leader(
     candidates: Sequence[Candidate],
     shard: int,
     shards: int,
@@ -46,10 +46,12 @@ def elect(
     """
     found = [candidate for candidate in candidates if candidate.status.process != avoid]
     useful = [
-        candidate for candidate in found if may_keep and _stands(candidate, shard, shards, saved)
+        candidate
+        for candidate in found
+        if may_keep and _is_up_to_date(candidate, shard, shards, saved)
     ]
     if useful:
-        best = max(useful, key=_rank)
+        best = max(useful, key=_candidate_sort_key)
         return Election("adopt" if best.status.role == "leading" else "promote", best)
     # Prefer an empty process, which has nothing to lose and has free memory.
     ranked = sorted(
@@ -59,21 +61,21 @@ def elect(
     return Election("restore", ranked[0]) if ranked else None
 
 
-def _rank(candidate: Candidate) -> tuple[bool, tuple[int, int], str]:
+def _candidate_sort_key(candidate: Candidate) -> tuple[bool, tuple[int, int], str]:
     """Return a sort key that prefers the current leader, then the newest model version."""
     return (
         candidate.status.role == "leading",
-        _age(candidate.status.cursor),
+        _cursor_sort_key(candidate.status.cursor),
         candidate.instance.name,
     )
 
 
-def _stands(candidate: Candidate, shard: int, shards: int, saved: Cursor) -> bool:
+def _is_up_to_date(candidate: Candidate, shard: int, shards: int, saved: Cursor) -> bool:
     status = candidate.status
     return (
         (status.shard, status.shards) == (shard, shards)
         and status.cursor is not None
-        and _age(status.cursor) >= _age(saved)
+        and _cursor_sort_key(status.cursor) >= _cursor_sort_key(saved)
         and not has_uncommitted_rollback(status, saved)
     )
 
@@ -83,5 +85,5 @@ def has_uncommitted_rollback(status: ShardServerStatus, saved: Cursor) -> bool:
     return status.rolled_back_at > saved.generation
 
 
-def _age(cursor: Cursor | None) -> tuple[int, int]:
+def _cursor_sort_key(cursor: Cursor | None) -> tuple[int, int]:
     return (0, 0) if cursor is None else (cursor.generation, cursor.epoch)

@@ -49,7 +49,7 @@ class FanoutResults(Generic[K, R]):
     results: dict[K, R] = field(default_factory=dict)
     errors: dict[K, PsError] = field(default_factory=dict)
 
-    def raise_first(self) -> None:
+    def raise_first_error(self) -> None:
         for error in self.errors.values():
             raise error
 
@@ -62,11 +62,11 @@ class Fanout:
     ) -> None:
         """Create the thread pool. `prepare` runs at the start of each thread."""
         self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix=name, initializer=prepare)
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         # Calls that outlasted their caller's wait, by name, key and process.
-        self._overdue: dict[tuple[str, Hashable, str | None], Future[Any]] = {}
+        self._overdue_calls: dict[tuple[str, Hashable, str | None], Future[Any]] = {}
 
-    def each(
+    def call_all(
         self,
         what: str,
         of: Mapping[K, T],
@@ -88,45 +88,49 @@ class Fanout:
         futures: dict[K, Future[R]] = {}
         changed, in_flight = threading.Condition(), set[K]()
 
-        def end(key: K) -> None:
+        def mark_finished(key: K) -> None:
             with changed:
                 in_flight.discard(key)
                 changed.notify_all()
 
         calls = {key: (what, key, value.process) for key, value in of.items()}
-        with self._changing:
-            self._overdue = {
-                call: future for call, future in self._overdue.items() if not future.done()
+        with self._lock:
+            self._overdue_calls = {
+                call: future for call, future in self._overdue_calls.items() if not future.done()
             }
-            overdue = set(self._overdue)
+            overdue = set(self._overdue_calls)
         for key, value in of.items():
             if calls[key] in overdue:
-                answers.errors[key] = _late(what, key, "an earlier call is still unanswered")
+                answers.errors[key] = _timeout_error(
+                    what, key, "an earlier call is still unanswered"
+                )
                 continue
             in_flight.add(key)
             try:
                 futures[key] = self._pool.submit(do, key, value)
             except RuntimeError:  # the pool is closed
-                end(key)
-                answers.errors[key] = _late(what, key, "the coordinator has stopped")
+                mark_finished(key)
+                answers.errors[key] = _timeout_error(what, key, "the coordinator has stopped")
             else:
-                futures[key].add_done_callback(lambda _, key=key: end(key))  # type: ignore[misc]
+                futures[key].add_done_callback(lambda _, key=key: mark_finished(key))  # type: ignore[misc]
         # concurrent.futures.wait() does not notice calls that a pool cancels as it closes.
         left_s = deadline_s
         try:
             while left_s > 0 and any(of[key].is_up for key in in_flight.copy()):
                 with changed:
                     if not changed.wait_for(lambda: not in_flight, min(left_s, _POLL_S)):
-                        requested.waits_for(f"{_called(min(in_flight, key=str))} to {what}")
+                        requested.report_waiting(
+                            f"{_callee_name(min(in_flight, key=str))} to {what}"
+                        )
                 left_s -= _POLL_S
                 for key in futures:
                     if extend and left_s <= 0 and key in in_flight and of[key].is_up:
                         left_s = extend(of[key], deadline_s)
         finally:
             late = in_flight.copy()
-            with self._changing:
-                self._overdue.update({calls[key]: futures[key] for key in late})
-        requested.goes_on()
+            with self._lock:
+                self._overdue_calls.update({calls[key]: futures[key] for key in late})
+        requested.end_wait()
         for key, future in futures.items():
             if key in late:
                 why = (
@@ -134,9 +138,9 @@ class Fanout:
                     if of[key].is_up
                     else "its process is gone"
                 )
-                answers.errors[key] = _late(what, key, why)
+                answers.errors[key] = _timeout_error(what, key, why)
             elif future.cancelled():
-                answers.errors[key] = _late(what, key, "the coordinator has stopped")
+                answers.errors[key] = _timeout_error(what, key, "the coordinator has stopped")
             else:
                 try:
                     answers.results[key] = future.result()
@@ -154,9 +158,9 @@ class Fanout:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
 
-def _late(what: str, key: Hashable, why: str) -> PsError:
-    return ShardUnavailableError(_called(key), f"{what}: {why}")
+def _timeout_error(what: str, key: Hashable, why: str) -> PsError:
+    return ShardUnavailableError(_callee_name(key), f"{what}: {why}")
 
 
-def _called(key: Hashable) -> str:
+def _callee_name(key: Hashable) -> str:
     return f"shard {key}" if isinstance(key, int) else str(key)

@@ -52,7 +52,7 @@ class Fleet(Protocol):
         """
         ...
 
-    def capacity_for(self, shards: int) -> str | None:
+    def describe_capacity(self, shards: int) -> str | None:
         """Describe whether the cluster has capacity for `shards` shards, or return None if no more is needed.
 
         Raises JobBusyError if the capacity is known to be unobtainable.
@@ -72,7 +72,7 @@ class Fleet(Protocol):
         """
         ...
 
-    def let_go(self) -> None:
+    def stop_restarting(self) -> None:
         """Stop restarting failed processes. Call this when the job is shutting down."""
         ...
 
@@ -110,11 +110,11 @@ class Fleet(Protocol):
         """The function that runs compaction and resharding tasks. Usable before any process starts."""
         ...
 
-    def absent(self) -> Mapping[str, str]:
+    def down_reasons(self) -> Mapping[str, str]:
         """Return why each missing process is down, by name (worker-0, replica-1, shard-2.0, events)."""
         ...
 
-    def nudge(self) -> None:
+    def request_heartbeat(self) -> None:
         """Ask workers and replicas to fetch new instructions now, ahead of their next heartbeat."""
         ...
 

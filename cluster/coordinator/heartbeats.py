@@ -7,21 +7,21 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
-from trilith.cluster.coordinator.pace import beat_s
+from trilith.cluster.coordinator.pace import heartbeat_s
 from trilith.ps.net.routing_table import RoutingTable
-from trilith.serving.heartbeat import DesiredReplicaState, rows_at
+from trilith.serving.heartbeat import DesiredReplicaState, addresses_by_partition
 from trilith.worker.heartbeat import DesiredWorkerState
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.checkpoints import Checkpoints
     from trilith.cluster.coordinator.context import CoordinatorContext
-    from trilith.cluster.coordinator.model_choice import ModelChoice
+    from trilith.cluster.coordinator.model_choice import ServedModelSet
     from trilith.cluster.coordinator.supervisor import Supervisor
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.worker.heartbeat import WorkerHeartbeat
 
 
-class Heartbeats:
+class HeartbeatHandler:
     """A thread-safe heartbeat handler. A process that gets no response keeps its last instructions."""
 
     def __init__(
@@ -29,7 +29,7 @@ class Heartbeats:
         job: CoordinatorContext,
         supervisor: Supervisor,
         checkpoints: Checkpoints,
-        models: ModelChoice,
+        models: ServedModelSet,
     ) -> None:
         self.ending = False
         self._job = job
@@ -37,64 +37,70 @@ class Heartbeats:
         self._checkpoints = checkpoints
         self._models = models
 
-    def end(self) -> None:
+    def request_exit(self) -> None:
         """Tell all workers and replicas to exit, in the response to their next heartbeat."""
-        self._job.fleet.let_go()
+        self._job.fleet.stop_restarting()
         self.ending = True
 
-    def of_worker(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
+    def on_worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
         """Record a worker's heartbeat and return its desired state. Raises JobBusyError."""
         job = self._job
-        self._check_in_charge()
+        self._check_not_replaced()
         # A process that was replaced may still run. Its heartbeat must not hide that of its successor.
         is_current = job.fleet.worker_process(heartbeat.worker) in (None, heartbeat.process)
         is_current &= heartbeat.worker < job.fleet.workers  # else it is being added or removed
-        if not is_current or not job.compatibility.admits(f"worker {heartbeat.worker}", heartbeat):
+        if not is_current or not job.compatibility.check_process(
+            f"worker {heartbeat.worker}", heartbeat
+        ):
             return DesiredWorkerState(job.leaders.routing_table, stop=self.ending)
-        before = job.members.worker(heartbeat.worker)
+        before = job.members.last_heartbeat(heartbeat.worker)
         job.members.record(heartbeat)
         if heartbeat.suspects:
-            self._supervisor.suspect(s for s in heartbeat.suspects if job.leaders.of(s) is not None)
+            self._supervisor.report_unresponsive(
+                s for s in heartbeat.suspects if job.leaders.leader_of(s) is not None
+            )
         if before is None or before.process != heartbeat.process:
             job.lifecycle.woken.set()
         # The order matters: a rollback revokes assignments before it publishes its leaders. Otherwise a worker could get
         # the new leaders with its old assignment, which lacks the ranges to skip.
         routing_table = job.leaders.routing_table
-        assignment = job.ownership.of(heartbeat.worker, heartbeat.process)
+        assignment = job.ownership.assignment_for(heartbeat.worker, heartbeat.process)
         if assignment is not None and assignment.generation == heartbeat.generation:
             # The worker already has these, and they may be large.
             assignment = replace(assignment, state=None, retired={})
         return DesiredWorkerState(
             routing_table,
             assignment=assignment,
-            barrier=job.barrier.number,
+            barrier=job.barrier.request_id,
             state_request=self._checkpoints.state_request,
             wait=self._checkpoints.is_cutting,
-            beat_s=beat_s(job.fleet.workers),
+            beat_s=heartbeat_s(job.fleet.workers),
             stop=self.ending,
         )
 
-    def of_replica(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
+    def on_replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
         """Record a replica's heartbeat and return its desired state. Raises JobBusyError."""
         job = self._job
-        self._check_in_charge()
+        self._check_not_replaced()
         routing_table = job.leaders.routing_table
-        if not job.compatibility.admits(f"replica {heartbeat.replica}", heartbeat):
+        if not job.compatibility.check_process(f"replica {heartbeat.replica}", heartbeat):
             # Without leaders to follow, the replica never becomes ready.
-            empty = RoutingTable(routing_table.version, (None,) * routing_table.shards)
+            empty = RoutingTable(routing_table.version, (None,) * routing_table.shard_count)
             return DesiredReplicaState(empty, stop=self.ending)
         job.members.record_replica(heartbeat)
         return DesiredReplicaState(
             routing_table,
-            publishing=job.publishing.is_on,
+            publishing=job.publishing.is_enabled,
             stop=self.ending,
-            rows_at=rows_at(job.members.replicas(HEARD_WITHIN_S)) if heartbeat.part else {},
-            models=self._models.reported(heartbeat.models),
+            rows_at=addresses_by_partition(job.members.replica_heartbeats(HEARD_WITHIN_S))
+            if heartbeat.part
+            else {},
+            models=self._models.models_for_replica(heartbeat.models),
             checkpoint=job.publishing.checkpoint,
             other_checkpoints=job.publishing.others,
         )
 
-    def _check_in_charge(self) -> None:
+    def _check_not_replaced(self) -> None:
         if self._job.lifecycle.replaced is not None:
             raise JobBusyError(
                 "this coordinator has been replaced; send the request to the new coordinator"

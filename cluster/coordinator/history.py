@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import PsError, fault_of
-from trilith.base.formatting import instant
+from trilith.base.errors import PsError, error_signature
+from trilith.base.formatting import format_timestamp
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.passes import pass_of
-from trilith.ps.stream import stage_of
+from trilith.ingest.sources.passes import pass_number
+from trilith.ps.stream import split_stage
 from trilith.worker.metrics.progress import HistoryProgress
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class HistorySwitch:
         self._operating = operating
         self._first_us: int | None = None
         # The first known progress and its time, for estimating the speed.
-        self._began: tuple[float, float] | None = None
+        self._first_progress: tuple[float, float] | None = None
         self._reported: str | None = None
 
     def run(self) -> None:
@@ -71,7 +71,7 @@ class HistorySwitch:
                 continue
             if not has_looked:
                 has_looked = True
-                self._find_first()
+                self._find_first_event_time()
             has_read_all = job.members.wait_for(lambda: self._training.has_read_all, _POLL_S)  # 1
             if has_read_all and not self.step():
                 job.lifecycle.stopped.wait(_AGAIN_S)
@@ -84,13 +84,13 @@ class HistorySwitch:
         try:
             if not (job.ownership.is_in_history and self._training.has_read_all):
                 return False
-            if not self._is_saved():
+            if not self._try_checkpoint_history():
                 return False
-            job.ownership.revoke(job.ownership.skips, job.members.merged(), stage="live")  # 5
+            job.ownership.revoke(job.ownership.skips, job.members.merged_state(), stage="live")  # 5
         except (PsError, SourceError) as error:
             is_replaced = isinstance(error, PsError) and job.lifecycle.stop_if_replaced(error)
-            if not is_replaced and fault_of(str(error)) != self._reported:
-                self._reported = fault_of(str(error))
+            if not is_replaced and error_signature(str(error)) != self._reported:
+                self._reported = error_signature(str(error))
                 job.notify(
                     f"the history is finished, but the live stream cannot start yet: {error}"
                 )
@@ -101,11 +101,11 @@ class HistorySwitch:
         job.notify("the history is finished; continuing with the live stream")
         return True
 
-    def _is_saved(self) -> bool:
+    def _try_checkpoint_history(self) -> bool:
         """Commit a checkpoint, and return whether it covers all historical data in every shard."""
         if self._job.plan.store is None:
             return True  # the shards live and die with this process
-        counted = self._job.members.counted
+        counted = self._job.members.counted_positions
         manifest = self._checkpoints.commit_all()  # 3
         return all(manifest.positions.get(name, 0) >= at for name, at in counted.items())  # 4
 
@@ -114,41 +114,41 @@ class HistorySwitch:
         job = self._job
         if not job.ownership.is_in_history:
             return None
-        share = self._share()
+        share = self._trained_fraction()
         if share is None:
             return HistoryProgress(None, None)
         now_s = job.clock.monotonic_s()
-        if self._began is None or share < self._began[0]:
-            self._began = (share, now_s)
-        before, since_s = self._began
+        if self._first_progress is None or share < self._first_progress[0]:
+            self._first_progress = (share, now_s)
+        before, since_s = self._first_progress
         left_s = None if share <= before else (now_s - since_s) * (1 - share) / (share - before)
         return HistoryProgress(share, left_s)
 
-    def _share(self) -> float | None:
+    def _trained_fraction(self) -> float | None:
         """Estimate the fraction of history trained on: by event time in the first pass, then by record count."""
-        workers = self._job.members.workers().values()
+        workers = self._job.members.worker_heartbeats().values()
         times = [worker.event_ts_us for worker in workers if worker.event_ts_us]
         if self._first_us is None or not times:
             return None
         length_us = max(1, self._source.until_us - self._first_us)
         first = min(1.0, max(0.0, (sum(times) / len(times) - self._first_us) / length_us))
         passes, records = self._job.plan.train.passes, [0, 0]
-        for name, at in self._job.members.counted.items():
-            if stage_of(name) is not None:
-                records[pass_of(name) > 0] += at
+        for name, at in self._job.members.counted_positions.items():
+            if split_stage(name) is not None:
+                records[pass_number(name) > 0] += at
         return min(1.0, (first + records[1] / max(1, records[0])) / passes)
 
-    def _find_first(self) -> None:
+    def _find_first_event_time(self) -> None:
         """Find the history's first event time, and warn of a gap between the history and the live stream."""
         source = self._source
         try:
-            self._first_us = source.stage("history").first_us()
-            live_us = source.stage("live").first_us()
+            self._first_us = source.stage_source("history").first_event_time_us()
+            live_us = source.stage_source("live").first_event_time_us()
         except SourceError as error:
             logger.info("%s: cannot estimate how long the history takes", error)
             return
         if live_us is not None and live_us > source.until_us:
             self._job.notify(
-                f"history ends at {instant(source.until_us)}, but the live stream's oldest event is "
-                f"from {instant(live_us)} (UTC); events in between are not trained on"
+                f"history ends at {format_timestamp(source.until_us)}, but the live stream's oldest event is "
+                f"from {format_timestamp(live_us)} (UTC); events in between are not trained on"
             )

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoCheckpointError, PsError, StoreUnavailableError
 from trilith.cluster.coordinator.context import Hold
-from trilith.ps.store.catalog import CheckpointCatalog, checkpoints_of
-from trilith.ps.store.inventory import age_order
+from trilith.ps.store.catalog import CheckpointCatalog, summarize_checkpoints
+from trilith.ps.store.inventory import age_sort_key
 from trilith.ps.store.names import held_snapshot
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.serving_record import HeldModels
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.checkpoints import Checkpoints
     from trilith.cluster.coordinator.context import CoordinatorContext
-    from trilith.cluster.coordinator.model_choice import ModelChoice
+    from trilith.cluster.coordinator.model_choice import ServedModelSet
     from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.ps.block.block import Cursor
     from trilith.serving.server.served_models import FollowedModel
@@ -34,7 +34,7 @@ _FIRST_RETRY_S, _LAST_RETRY_S = 1.0, 60.0
 _PROMPT_S = 1.0
 
 
-class Holds:
+class HoldManager:
     """The only writer of `job.publishing`. Thread-safe.
 
     A change takes effect at once, even if the store fails, and is saved as soon as possible. Until publishing
@@ -42,12 +42,12 @@ class Holds:
     """
 
     def __init__(
-        self, job: CoordinatorContext, models: ModelChoice, checkpoints: Checkpoints
+        self, job: CoordinatorContext, models: ServedModelSet, checkpoints: Checkpoints
     ) -> None:
         self._job = job
         self._models = models
         self._checkpoints = checkpoints
-        self._changing, self._saving = threading.Lock(), threading.Lock()
+        self._lock, self._save_lock = threading.Lock(), threading.Lock()
         self._changes = 0
         # The stores of other jobs that may have a snapshot of this job.
         self._stores: set[str] = set()
@@ -55,7 +55,7 @@ class Holds:
 
     @property
     def _store(self) -> CheckpointStore:
-        return self._job.store.checkpoints("holding publishing")
+        return self._job.store.require_store("holding publishing")
 
     def restore(self, *, is_successor: bool) -> None:
         """Restore the saved state, before any replica reports. Raises StoreUnavailableError."""
@@ -68,7 +68,7 @@ class Holds:
         state.is_paused = held.is_paused and (is_successor or at is not None)
         if held.reasons and job.plan.guard and job.plan.serve.replicas:
             state.hold = Hold(held.reasons, held.since_us)
-        if not state.is_on:
+        if not state.is_enabled:
             state.since_us, state.pinned, state.others = held.since_us, at, held.others
         if state.is_paused:
             job.notify("publishing is still paused; to continue, run ps-admin resume publishing")
@@ -78,8 +78,8 @@ class Holds:
     def pause(self) -> None:
         """Stop publishing, and make replicas serve a checkpoint of the present or the guard's checkpoint."""
         job = self._job
-        if self._change(is_paused=True):
-            pin = partial(self._pin_present, job.publishing.since_us, job.clock.monotonic_s())
+        if self._update_publishing(is_paused=True):
+            pin = partial(self._pin_current, job.publishing.since_us, job.clock.monotonic_s())
             self.save(wait_s=0.0)  # the checkpoint may take long
             self.save(pin)
         else:
@@ -87,12 +87,12 @@ class Holds:
 
     def resume(self) -> None:
         """End the operator's pause. A hold of the guard remains."""
-        self._change(is_paused=False)
+        self._update_publishing(is_paused=False)
         self.save()
 
     def set_hold(self, hold: Hold | None, *, saves: bool = True) -> None:
         """Begin, change or end the guard's hold. Until the coordinator starts, `saves` must be False."""
-        self._change(is_paused=None, hold=hold)
+        self._update_publishing(is_paused=None, hold=hold)
         if saves:
             self.save()
 
@@ -104,12 +104,12 @@ class Holds:
 
         def run() -> None:
             first()
-            with self._changing:
+            with self._lock:
                 self._changes = number = self._changes + 1
             delay_s = _FIRST_RETRY_S
             while True:
-                with self._saving:
-                    is_saved = self._save()
+                with self._save_lock:
+                    is_saved = self._sync_stores()
                 tried.set()
                 # After a later change, its own thread retries.
                 if is_saved or job.lifecycle.stopped.wait(delay_s) or number != self._changes:
@@ -119,37 +119,37 @@ class Holds:
         threading.Thread(target=run, name="holds", daemon=True).start()
         tried.wait(wait_s)
 
-    def _change(self, *, is_paused: bool | None, hold: Hold | None = None) -> bool:
+    def _update_publishing(self, *, is_paused: bool | None, hold: Hold | None = None) -> bool:
         """Set `is_paused`, or else the hold. Return whether publishing was on."""
         state = self._job.publishing
-        with self._changing:
+        with self._lock:
             self._changes += 1
-            was_on, state.pinned = state.is_on, state.checkpoint
+            was_on, state.pinned = state.is_enabled, state.checkpoint
             if is_paused is None:
                 state.hold = hold
             else:
                 state.is_paused = is_paused
-            if was_on or state.is_on:
+            if was_on or state.is_enabled:
                 state.since_us, state.pinned, state.others = self._job.clock.now_us(), None, {}
                 self._reported = set()
-        self._job.fleet.nudge()
+        self._job.fleet.request_heartbeat()
         return was_on
 
-    def _pin_present(self, since_us: int, began_s: float) -> None:
+    def _pin_current(self, since_us: int, began_s: float) -> None:
         job, state = self._job, self._job.publishing
-        with self._checkpoints.alone():
+        with self._checkpoints.exclusive():
             # If the commit fails, an older checkpoint serves. The job reports a failing store anyway.
             with suppress(PsError):
                 if job.clock.monotonic_s() - began_s < _PROMPT_S:
                     self._checkpoints.commit()
             newest = job.store.newest
-            with self._changing:
+            with self._lock:
                 is_due = state.is_paused and state.since_us == since_us and state.checkpoint is None
                 if is_due and newest is not None and newest.holds_all_shards:
                     state.pinned = newest.at
-        job.fleet.nudge()
+        job.fleet.request_heartbeat()
 
-    def _save(self) -> bool:
+    def _sync_stores(self) -> bool:
         """Bring the stores up to date, and return whether all steps succeeded.
 
         1. Pin the job's own checkpoint, and write the record.
@@ -160,42 +160,52 @@ class Holds:
         """
         state, number, names = self._job.publishing, self._changes, self._models.names
         if self._job.fleet.replicas:  # otherwise, `names` lacks the stored models
-            with self._changing:
+            with self._lock:
                 state.others = {name: at for name, at in state.others.items() if name in names}
-        followed = [model for name in names if (model := self._models.followed(name))]
+        followed = [model for name in names if (model := self._models.followed_model(name))]
         self._stores |= {model.store for model in followed}
         at, hold = state.checkpoint, state.hold
         if not state.is_paused and hold is not None and hold.checkpoint == at:
             at = None  # the guard has its own snapshot
-        done = [self._try(self._pin_own, at), self._try(self._write)]  # 1
-        if followed and not state.is_on:  # 2
-            done += [self._try(self._choose, model, number) for model in followed]
-            done.append(self._try(self._write))
+        done = [
+            self._try_step(self._pin_own_checkpoint, at),
+            self._try_step(self._write_hold_record),
+        ]  # 1
+        if followed and not state.is_enabled:  # 2
+            done += [self._try_step(self._pin_other_model, model, number) for model in followed]
+            done.append(self._try_step(self._write_hold_record))
         if not all(done) or number != self._changes:
             return False
         kept = {model.store: state.others.get(model.name) for model in followed}
-        done = [self._try(self._unpin, url, kept.get(url)) for url in sorted(self._stores)]  # 3
+        done = [
+            self._try_step(self._delete_snapshots, url, kept.get(url))
+            for url in sorted(self._stores)
+        ]  # 3
         if all(done):
             self._stores = set(kept)
         # The store of a model that cannot be read yet may need a change too.
-        return self._try(self._unpin, None, at) and all(done) and not self._models.faults
+        return (
+            self._try_step(self._delete_snapshots, None, at)
+            and all(done)
+            and not self._models.faults
+        )
 
-    def _write(self) -> None:
+    def _write_hold_record(self) -> None:
         state = self._job.publishing
-        with self._changing:
+        with self._lock:
             reasons = () if state.hold is None else state.hold.reasons
             held = HeldModels(
                 state.since_us, state.is_paused, reasons, state.checkpoint, state.others
             )
-        self._models.keep_held(held if held.is_paused or reasons else None)
+        self._models.save_hold(held if held.is_paused or reasons else None)
 
-    def _choose(self, model: FollowedModel, number: int) -> None:
+    def _pin_other_model(self, model: FollowedModel, number: int) -> None:
         """Pin another job's newest checkpoint from before the hold, and from before the guard's bad data."""
         state, catalog = self._job.publishing, CheckpointCatalog(open_location(model.store))
-        hold, before, inventory = state.hold, state.others.get(model.name), catalog.survey()
+        hold, before, inventory = state.hold, state.others.get(model.name), catalog.take_inventory()
         usable = [
             checkpoint
-            for checkpoint in checkpoints_of(inventory)
+            for checkpoint in summarize_checkpoints(inventory)
             if checkpoint.model == model.specs[0].model and not checkpoint.missing_files
             if inventory.manifests[checkpoint.at].holds_model
         ]
@@ -207,53 +217,55 @@ class Holds:
             ] or usable
         else:
             usable = [
-                checkpoint for checkpoint in usable if age_order(checkpoint.at) <= age_order(before)
+                checkpoint
+                for checkpoint in usable
+                if age_sort_key(checkpoint.at) <= age_sort_key(before)
             ] or usable[:1]
         if hold is not None and hold.checkpoint is not None:
-            good = self._store.manifest_of(hold.checkpoint.epoch)
+            good = self._store.manifest_at(hold.checkpoint.epoch)
             older = [
                 checkpoint for checkpoint in usable if checkpoint.event_ts_us <= good.event_ts_us
             ]
             if not older:
-                self._report(
+                self._notify_once(
                     f"model {model.name} has no checkpoint as old as the last good one, so replicas "
                     "revert to its oldest, which may have trained on bad data"
                 )
             usable = older or usable[:1]
-        with self._changing:
+        with self._lock:
             if number != self._changes:
                 return
             state.others = {**state.others, model.name: usable[-1].at}
-        self._job.fleet.nudge()
-        self._pin(catalog, usable[-1].at)
+        self._job.fleet.request_heartbeat()
+        self._create_hold_snapshot(catalog, usable[-1].at)
 
-    def _pin_own(self, at: Cursor | None) -> None:
+    def _pin_own_checkpoint(self, at: Cursor | None) -> None:
         if at is not None:
-            with self._store.reading() as catalog:
-                self._pin(catalog, at)
+            with self._store.open_catalog() as catalog:
+                self._create_hold_snapshot(catalog, at)
 
-    def _pin(self, catalog: CheckpointCatalog, at: Cursor) -> None:
+    def _create_hold_snapshot(self, catalog: CheckpointCatalog, at: Cursor) -> None:
         job = self._job
         create_snapshot(catalog, held_snapshot(job.plan.name, at), at, now_us=job.clock.now_us())
 
-    def _unpin(self, url: str | None, kept: Cursor | None) -> None:
+    def _delete_snapshots(self, url: str | None, kept: Cursor | None) -> None:
         """Delete this job's snapshots, except that of `kept`, from another job's store or (None) its own."""
         location = self._store.location if url is None else open_location(url)
         for snapshot in list(CheckpointCatalog(location).snapshots()):
             at = snapshot.manifest.at
             if at != kept and snapshot.name == held_snapshot(self._job.plan.name, at):
-                self._store.check()  # a replaced coordinator must not delete its successor's
+                self._store.renew_lease()  # a replaced coordinator must not delete its successor's
                 delete_snapshot(location, snapshot.name)
 
     def _is_servable(self, at: Cursor) -> bool:
         try:
-            return self._store.manifest_of(at.epoch).model == self._job.layout.specs[0].model
+            return self._store.manifest_at(at.epoch).model == self._job.layout.specs[0].model
         except StoreUnavailableError:
             raise
         except PsError:
             return False
 
-    def _try(self, step: Callable[..., None], *arguments: object) -> bool:
+    def _try_step(self, step: Callable[..., None], *arguments: object) -> bool:
         lifecycle = self._job.lifecycle
         if lifecycle.stopped.is_set():
             return False
@@ -262,11 +274,11 @@ class Holds:
         except PsError as error:
             if not lifecycle.stopped.is_set() and not lifecycle.stop_if_replaced(error):
                 text = f"cannot save which checkpoints replicas serve: {error}; will retry"
-                self._report(text, type(error).__name__)
+                self._notify_once(text, type(error).__name__)
             return False
         return True
 
-    def _report(self, message: str, kind: str | None = None) -> None:
+    def _notify_once(self, message: str, kind: str | None = None) -> None:
         if (kind or message) not in self._reported:
             self._reported.add(kind or message)
             self._job.notify(message)

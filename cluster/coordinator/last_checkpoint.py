@@ -67,43 +67,43 @@ class LastCheckpoint:
         try:
             for _ in range(_ATTEMPTS):
                 if finished != job.leaders.routing_table.version:  # 1
-                    finished = self._await_finished(by_s, requested)
+                    finished = self._wait_until_done(by_s, requested)
                 with paused_workers(job, "stopping", _BARRIER_S, requested):  # 2
-                    if not self._save(whole=True):  # 3
+                    if not self._try_commit(whole=True):  # 3
                         continue
                     self.holds_all = (  # 4
                         finished == job.leaders.routing_table.version
                         and job.lifecycle.replaced is None
                     )
-                    if self.holds_all or self._is_over(by_s):
+                    if self.holds_all or self._should_stop(by_s):
                         self._end_workers()
                         return
         except JobBusyError as error:
             job.notify(f"{error}; saving the current state")
-        self._save(whole=False)
+        self._try_commit(whole=False)
 
-    def _await_finished(self, by_s: float, requested: WaitReporter) -> tuple[int, int] | None:
-        while (finished := self._training.finished_version) is None and not self._is_over(by_s):
-            requested.waits_for("workers to train a replaced shard to the end of the stream")
+    def _wait_until_done(self, by_s: float, requested: WaitReporter) -> tuple[int, int] | None:
+        while (finished := self._training.finished_version) is None and not self._should_stop(by_s):
+            requested.report_waiting("workers to train a replaced shard to the end of the stream")
             self._job.members.wait_for_heartbeat(_PAUSE_S)
         return finished
 
-    def _is_over(self, by_s: float) -> bool:
+    def _should_stop(self, by_s: float) -> bool:
         job = self._job
         return (
             job.clock.monotonic_s() >= by_s
             or job.lifecycle.stopped.is_set()
-            or self._training.failure is not None
+            or self._training.failed_heartbeat is not None
         )
 
-    def _save(self, *, whole: bool) -> bool:
+    def _try_commit(self, *, whole: bool) -> bool:
         """Commit a checkpoint. Return False if `whole` requires all shards and one is unavailable."""
         job, checkpoints = self._job, self._checkpoints
         try:
             if job.plan.store is None:
                 checkpoints.seal()
             elif checkpoints.commit(whole=whole) is None:
-                checkpoints.commit_counted()
+                checkpoints.commit_latest_metrics()
         except (ShardUnavailableError, NotLeadingError, BlockGapError):
             if not whole:
                 raise

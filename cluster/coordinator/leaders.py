@@ -48,70 +48,70 @@ class ShardLeader:
         return self.instance.process == self.process
 
 
-def while_progressing(work: Work) -> Callable[[ShardLeader | InstanceProcess, float], float]:
-    """Return an `extend` for Fanout.each(), with which the deadline counts only time without progress."""
+def extend_while_progressing(work: Work) -> Callable[[ShardLeader | InstanceProcess, float], float]:
+    """Return an `extend` for Fanout.call_all(), with which the deadline counts only time without progress."""
     return lambda target, deadline_s: time_left_s(target.instance.port, work, deadline_s)
 
 
-class Leaders:
+class LeaderRegistry:
     """The leader of each shard. Every change increments the routing version. Thread-safe."""
 
     def __init__(self, term: int, shards: int) -> None:
         self._changed = threading.Condition()
-        self._led: tuple[ShardLeader | None, ...] = (None,) * shards
+        self._leaders: tuple[ShardLeader | None, ...] = (None,) * shards
         self._version = (term, 1)
 
     @property
     def routing_table(self) -> RoutingTable:
         with self._changed:
-            leaders = tuple(None if led is None else led.leader for led in self._led)
+            leaders = tuple(None if led is None else led.leader for led in self._leaders)
             return RoutingTable(self._version, leaders)
 
     @property
-    def shards(self) -> int:
-        return len(self._led)
+    def shard_count(self) -> int:
+        return len(self._leaders)
 
     @property
-    def is_whole(self) -> bool:
-        return all(led is not None for led in self._led)
+    def has_all_leaders(self) -> bool:
+        return all(led is not None for led in self._leaders)
 
-    def of(self, shard: int) -> ShardLeader | None:
+    def leader_of(self, shard: int) -> ShardLeader | None:
         """Return a shard's leader, or None if it has none or no longer exists."""
-        led = self._led
+        led = self._leaders
         return led[shard] if shard < len(led) else None
 
-    def all(self) -> dict[int, ShardLeader]:
-        return {shard: led for shard, led in enumerate(self._led) if led is not None}
+    def by_shard(self) -> dict[int, ShardLeader]:
+        return {shard: led for shard, led in enumerate(self._leaders) if led is not None}
 
     def put(self, shard: int, led: ShardLeader) -> None:
         with self._changed:
-            self._replace_all((*self._led[:shard], led, *self._led[shard + 1 :]))
+            self._set_leaders((*self._leaders[:shard], led, *self._leaders[shard + 1 :]))
 
-    def vacate(self, shard: int) -> None:
+    def remove_leader(self, shard: int) -> None:
         with self._changed:
-            if self.of(shard) is not None:
-                self._replace_all((*self._led[:shard], None, *self._led[shard + 1 :]))
+            if self.leader_of(shard) is not None:
+                self._set_leaders((*self._leaders[:shard], None, *self._leaders[shard + 1 :]))
 
     def replace(self, led: Sequence[ShardLeader | None]) -> None:
         """Replace all leaders atomically. The number of shards may change."""
         with self._changed:
-            self._replace_all(tuple(led))
+            self._set_leaders(tuple(led))
 
-    def wait_whole(self, timeout_s: float, unless: Callable[[], bool] | None = None) -> bool:
+    def wait_for_leaders(self, timeout_s: float, unless: Callable[[], bool] | None = None) -> bool:
         """Wait until every shard has a leader or `unless` is true. Return whether every shard has one."""
         with self._changed:
             self._changed.wait_for(
-                lambda: self.is_whole or (unless is not None and unless()), timeout_s
+                lambda: self.has_all_leaders or (unless is not None and unless()), timeout_s
             )
-            return self.is_whole
+            return self.has_all_leaders
 
     def notify(self) -> None:
-        """Wake the callers of wait_whole() so that they check their condition again."""
+        """Wake the callers of wait_for_leaders() so that they check their condition again."""
         with self._changed:
             self._changed.notify_all()
 
-    def _replace_all(self, led: tuple[ShardLeader | None, ...]) -> None:
-        self._led = led
+    def _set_leaders(self, led: tuple[ShardLeader | None, ...]) -> None:
+        self._leaders = led
         term, count = self._version
         self._version = (term, count + 1)
         self._changed.notify_all()

@@ -16,7 +16,7 @@ from trilith.base.errors import (
     SpecError,
 )
 from trilith.cluster.coordinator.context import without_worker_state
-from trilith.cluster.coordinator.election import Candidate, elect, has_uncommitted_rollback
+from trilith.cluster.coordinator.election import Candidate, elect_leader, has_uncommitted_rollback
 from trilith.cluster.coordinator.leaders import ShardLeader, live_processes
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.ps.net.routing_table import Leader
@@ -45,55 +45,55 @@ _AT_ONCE = 256
 _MOST_RESTORES = 3
 
 
-class Leadership:
+class LeaderElector:
     """Runs shard leader elections in background threads, retrying until each succeeds. Thread-safe."""
 
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
         self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="lead")
         self._changed = threading.Condition()
-        self._wanted: dict[int, bool] = {}  # may_keep of each running election
-        self._busy = 0
+        self._elections: dict[int, bool] = {}  # may_keep of each running election
+        self._busy_count = 0
         self._restores: dict[int, tuple[ShardInstance, int]] = {}  # the last, and their number
-        self._suspended = 0
+        self._suspend_count = 0
         self._changes = 0
         self.sources: dict[int, str] = {}
         self.errors: dict[int, str] = {}
         # Unreadable files that a shard's restore could not avoid.
         self.damaged: set[str] = set()
 
-    def ensure(self, shard: int, *, may_keep: bool = True, avoid: str | None = None) -> None:
+    def ensure_leader(self, shard: int, *, may_keep: bool = True, avoid: str | None = None) -> None:
         """Start electing a shard's leader in the background, preferably not the process `avoid`.
 
         If `may_keep` is False, the leader reloads the newest checkpoint, even in an election that has begun.
         """
         with self._changed:
-            if shard in self._wanted:
-                self._wanted[shard] = self._wanted[shard] and may_keep
+            if shard in self._elections:
+                self._elections[shard] = self._elections[shard] and may_keep
                 return
-            self._wanted[shard] = may_keep
+            self._elections[shard] = may_keep
         with suppress(RuntimeError):  # the pool is closed, because the coordinator has stopped
-            self._pool.submit(self._until_led, shard, avoid)
+            self._pool.submit(self._retry_until_elected, shard, avoid)
 
-    def is_at(self, shard: int) -> bool:
+    def is_electing(self, shard: int) -> bool:
         """Return whether an election is running for the shard."""
-        return shard in self._wanted
+        return shard in self._elections
 
-    def countdown(self, timeout_s: float) -> Callable[[], float]:
+    def make_stall_timer(self, timeout_s: float) -> Callable[[], float]:
         """Return a function that gives the time left until no restore has made progress for `timeout_s`."""
         now_s = self._job.clock.monotonic_s
         by_s = now_s() + timeout_s
 
-        def left_s() -> float:
+        def remaining_s() -> float:
             nonlocal by_s
             for instance, count in list(self._restores.values()):
                 if now_s() >= by_s and count <= _MOST_RESTORES:
                     by_s = time_left_s(instance.port, "load", timeout_s) + now_s()
             return max(0.0, by_s - now_s())
 
-        return left_s
+        return remaining_s
 
-    def look_again(self) -> None:
+    def retry_elections(self) -> None:
         """Make waiting elections retry now, because a process has started or exited."""
         with self._changed:
             self._changes += 1
@@ -101,28 +101,28 @@ class Leadership:
 
     @property
     def is_suspended(self) -> bool:
-        return self._suspended > 0
+        return self._suspend_count > 0
 
     @contextmanager
     def suspended(self, timeout_s: float, requested: WaitReporter = NO_REPORTER) -> Iterator[None]:
         """Suspend elections, after waiting for running attempts. Raises JobBusyError, OperationCancelledError."""
         by_s = self._job.clock.monotonic_s() + timeout_s
         with self._changed:
-            self._suspended += 1
+            self._suspend_count += 1
         try:
             with self._changed:
-                while not self._changed.wait_for(lambda: self._busy == 0, _POLL_S):
+                while not self._changed.wait_for(lambda: self._busy_count == 0, _POLL_S):
                     if self._job.clock.monotonic_s() >= by_s:
                         raise JobBusyError(
                             f"replacing a shard has taken more than {timeout_s:g} s; check the job's "
                             "status, and try again when all shards are up"
                         )
-                    requested.waits_for("a shard to be replaced")
-            requested.goes_on()
+                    requested.report_waiting("a shard to be replaced")
+            requested.end_wait()
             yield
         finally:
             with self._changed:
-                self._suspended -= 1
+                self._suspend_count -= 1
                 self._changed.notify_all()
 
     def close(self) -> None:
@@ -137,7 +137,7 @@ class Leadership:
         there = live_processes(job.fleet.instances(shard))
         others = {name: process for name, process in there.items() if process.process != avoid}
         for requested in (others, there) if len(others) < len(there) else (there,):
-            said = job.fanout.each(
+            said = job.fanout.call_all(
                 "hello", requested, lambda _, process: process.instance.port.hello(), HELLO_S
             )
             if said.results:
@@ -152,12 +152,14 @@ class Leadership:
         for candidate in current:
             job.record(candidate.status)
         return [
-            candidate for candidate in current if self.admits(candidate.instance, candidate.status)
+            candidate
+            for candidate in current
+            if self.is_compatible(candidate.instance, candidate.status)
         ]
 
-    def admits(self, instance: ShardInstance, status: ShardServerStatus) -> bool:
+    def is_compatible(self, instance: ShardInstance, status: ShardServerStatus) -> bool:
         """Return whether a process runs the job's code."""
-        return self._job.compatibility.admits(instance.name, status)
+        return self._job.compatibility.check_process(instance.name, status)
 
     def restore(
         self, instance: ShardInstance, spec: ShardSpec, shards: int, manifest: Manifest | None
@@ -172,7 +174,7 @@ class Leadership:
                 way = None
                 if manifest is not None:
                     damaged.add(error.name)
-                    way = job.store.checkpoints("restoring").without_damage(manifest, damaged)
+                    way = job.store.require_store("restoring").without_damage(manifest, damaged)
                 if way is None:
                     self.damaged |= damaged
                     job.leaders.notify()
@@ -180,12 +182,12 @@ class Leadership:
                 job.notify(f"shard {spec.shard}: {error}; restoring without it")
                 manifest = way
 
-    def _until_led(self, shard: int, avoid: str | None) -> None:
+    def _retry_until_elected(self, shard: int, avoid: str | None) -> None:
         job, retry_s = self._job, _FIRST_RETRY_S
         try:
             while not job.lifecycle.stopped.is_set():
                 seen = self._changes
-                if self._attempt(shard, avoid):
+                if self._attempt_election(shard, avoid):
                     return
                 with self._changed:
                     self._changed.wait_for(
@@ -195,38 +197,40 @@ class Leadership:
                 retry_s = min(_MOST_RETRY_S, 2 * retry_s)
         finally:
             with self._changed:
-                self._wanted.pop(shard, None)
+                self._elections.pop(shard, None)
                 self._restores.pop(shard, None)
 
-    def _attempt(self, shard: int, avoid: str | None) -> bool:
+    def _attempt_election(self, shard: int, avoid: str | None) -> bool:
         job = self._job
         with self._changed:
-            self._changed.wait_for(lambda: not self._suspended or job.lifecycle.stopped.is_set())
+            self._changed.wait_for(
+                lambda: not self._suspend_count or job.lifecycle.stopped.is_set()
+            )
             if (
-                job.lifecycle.stopped.is_set() or shard >= job.shards
+                job.lifecycle.stopped.is_set() or shard >= job.shard_count
             ):  # resharding may have removed it
                 return True
-            self._busy += 1
+            self._busy_count += 1
         try:
-            self._have_led(shard, avoid)
+            self._elect_and_activate(shard, avoid)
         except SpecError as error:
             # The existing state cannot be used, so restore it on the next attempt.
-            self._wanted[shard] = False
-            self._record(shard, error)
+            self._elections[shard] = False
+            self._record_election_error(shard, error)
         except PsError as error:
             if job.lifecycle.stop_if_replaced(error):
                 return True
-            self._record(shard, error)
+            self._record_election_error(shard, error)
         else:
             self.errors.pop(shard, None)
             return True
         finally:
             with self._changed:
-                self._busy -= 1
+                self._busy_count -= 1
                 self._changed.notify_all()
         return False
 
-    def _have_led(self, shard: int, avoid: str | None) -> None:
+    def _elect_and_activate(self, shard: int, avoid: str | None) -> None:
         """Elect and activate a leader for a shard.
 
         1. Remove the previous leader from the routing table.
@@ -241,26 +245,30 @@ class Leadership:
         ShardUnavailableError, StoreError, SpecError, FencedError, StaleTermError.
         """
         job = self._job
-        before = job.leaders.of(shard)
-        job.leaders.vacate(shard)  # 1
-        may_keep = self._wanted.get(shard, True)
+        before = job.leaders.leader_of(shard)
+        job.leaders.remove_leader(shard)  # 1
+        may_keep = self._elections.get(shard, True)
         choice = self._elect(shard, may_keep=may_keep, avoid=avoid)  # 2
         instance = choice.candidate.instance
         if choice.how == "restore":
             if before is not None and before.is_up:
                 _step_down(before, job.term)
             self._restores[shard] = instance, self._restores.get(shard, (instance, 0))[1] + 1
-            self.restore(instance, job.layout.specs[shard], job.shards, job.store.latest())  # 3
-        generation = job.store.draw()  # 4
+            self.restore(
+                instance, job.layout.specs[shard], job.shard_count, job.store.latest_manifest()
+            )  # 3
+        generation = job.store.next_generation()  # 4
         status = instance.port.lead(job.term, generation, epoch=job.epochs.newest)  # 5
-        if has_uncommitted_rollback(status, self.saved(shard)):  # a command that arrived late
+        if has_uncommitted_rollback(
+            status, self.saved_cursor(shard)
+        ):  # a command that arrived late
             raise SpecError(
                 f"{instance.name} cannot become the shard's leader: it has applied a rollback that was "
                 "never committed"
             )
         leader = Leader(shard, status.address, generation)
         job.leaders.put(shard, ShardLeader(leader, instance, status.process))  # 6
-        job.fleet.nudge()
+        job.fleet.request_heartbeat()
         is_first = shard not in self.sources
         self.sources[shard] = "store" if choice.how == "restore" else "standby"
         # Do not log the first election of a job.
@@ -273,12 +281,12 @@ class Leadership:
 
     def _elect(self, shard: int, *, may_keep: bool, avoid: str | None) -> Election:
         job = self._job
-        saved = self.saved(shard)
+        saved = self.saved_cursor(shard)
         found = self.candidates(shard, avoid)
-        choice = elect(found, shard, job.shards, saved, may_keep=may_keep, avoid=avoid)
+        choice = elect_leader(found, shard, job.shard_count, saved, may_keep=may_keep, avoid=avoid)
         if choice is None:
             for instance in job.fleet.instances(shard):
-                rejection = job.compatibility.rejection(instance.name)
+                rejection = job.compatibility.rejection_reason(instance.name)
                 if rejection is not None:
                     raise rejection
             raise ShardUnavailableError(
@@ -286,10 +294,10 @@ class Leadership:
             )
         return choice
 
-    def saved(self, shard: int) -> Cursor:
-        return self._job.store.saved(shard)
+    def saved_cursor(self, shard: int) -> Cursor:
+        return self._job.store.saved_cursor(shard)
 
-    def _record(self, shard: int, error: PsError) -> None:
+    def _record_election_error(self, shard: int, error: PsError) -> None:
         reported = f"shard {shard} has no leader yet: {error}"
         # Do not log that a process is still starting.
         if self.errors.get(shard) != reported and not isinstance(error, ShardUnavailableError):

@@ -9,7 +9,7 @@ from operator import is_not
 from typing import TYPE_CHECKING
 
 from trilith.base.stopwatch import Stopwatch
-from trilith.cluster.coordinator.pace import metrics_age_s
+from trilith.cluster.coordinator.pace import max_metrics_age_s
 from trilith.worker.merging import merge_states
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class _Merged:
+class _MergedStateCache:
     """The workers' combined offsets and metrics, cached with the inputs and the time they were read."""
 
     states: list[WorkerState]
@@ -32,7 +32,7 @@ class _Merged:
 
 
 @dataclass(slots=True)
-class _Counting:
+class _MergeInputs:
     """The inputs from which the offsets and metrics of all workers are combined.
 
     carried: The totals from the checkpoint and from partition assignments that have ended.
@@ -44,7 +44,7 @@ class _Counting:
     since: int = 0
     counted: Positions = field(default_factory=dict)
     last: dict[int, WorkerHeartbeat] = field(default_factory=dict)
-    merged: _Merged | None = None
+    merged: _MergedStateCache | None = None
 
     def states(self) -> list[WorkerState]:
         reported = [self.carried, *(report.state for report in self.last.values())]
@@ -64,20 +64,20 @@ class Members:
         self._worker_count, self._replica_count = workers, replicas
         self._changed = threading.Condition()
         # Time in which this process was paused does not count as silence of others.
-        self._attention = Stopwatch(clock, _POLL_S)
+        self._stopwatch = Stopwatch(clock, _POLL_S)
         # Each process's latest heartbeat and its arrival time.
         self._workers: dict[int, tuple[WorkerHeartbeat, float]] = {}
         self._replicas: dict[int, tuple[ReplicaHeartbeat, float]] = {}
-        self._counting = _Counting()
+        self._counting = _MergeInputs()
         # The number of heartbeats that have reported training.
         self.changes = 0
         # Taken before _changed. Heartbeats do not wait for a merge.
-        self._merging = threading.Lock()
+        self._merge_lock = threading.Lock()
 
     def reset(self, carried: WorkerState | None, since: int) -> None:
         """Reset the workers' combined metrics to `carried`, and ignore assignments older than `since`."""
         with self._changed:
-            self._counting = _Counting(carried, since)
+            self._counting = _MergeInputs(carried, since)
 
     def resize(self, workers: int, replicas: int) -> None:
         """Forget and ignore the processes beyond these numbers. The metrics of removed workers are kept."""
@@ -89,44 +89,44 @@ class Members:
     def record(self, report: WorkerHeartbeat) -> None:
         with self._changed:
             if report.worker < self._worker_count:
-                self._workers[report.worker] = (report, self._attention.look())
-            self._count(report)
+                self._workers[report.worker] = (report, self._stopwatch.elapsed_s())
+            self._record_worker_state(report)
             self._changed.notify_all()
 
     def record_replica(self, report: ReplicaHeartbeat) -> None:
         with self._changed:
             if report.replica < self._replica_count:
-                self._replicas[report.replica] = (report, self._attention.look())
+                self._replicas[report.replica] = (report, self._stopwatch.elapsed_s())
             self._changed.notify_all()
 
-    def worker(self, number: int) -> WorkerHeartbeat | None:
+    def last_heartbeat(self, number: int) -> WorkerHeartbeat | None:
         heard = self._workers.get(number)
         return None if heard is None else heard[0]
 
-    def heard_within(self, seconds: float) -> dict[int, WorkerHeartbeat]:
+    def recent_heartbeats(self, seconds: float) -> dict[int, WorkerHeartbeat]:
         """Return the latest heartbeat of each worker that has sent one in the last `seconds`."""
         with self._changed:
-            since_s = self._attention.look() - seconds
+            since_s = self._stopwatch.elapsed_s() - seconds
             return {n: report for n, (report, at_s) in self._workers.items() if at_s >= since_s}
 
-    def workers(self) -> dict[int, WorkerHeartbeat]:
+    def worker_heartbeats(self) -> dict[int, WorkerHeartbeat]:
         with self._changed:
             return {number: report for number, (report, _) in sorted(self._workers.items())}
 
-    def replicas(self, within_s: float | None = None) -> list[ReplicaHeartbeat]:
+    def replica_heartbeats(self, within_s: float | None = None) -> list[ReplicaHeartbeat]:
         """Return each replica's latest heartbeat in order, optionally only if it is at most `within_s` old."""
         with self._changed:
-            now_s = self._attention.look()
+            now_s = self._stopwatch.elapsed_s()
             return [
                 report
                 for _, (report, at_s) in sorted(self._replicas.items())
                 if within_s is None or now_s - at_s <= within_s
             ]
 
-    def silent(self) -> dict[str, str]:
+    def silent_processes(self) -> dict[str, str]:
         """Return a message for each process that has been silent for too long, by name."""
         with self._changed:
-            now_s = self._attention.look()
+            now_s = self._stopwatch.elapsed_s()
             heard_s = {f"worker-{number}": at_s for number, (_, at_s) in self._workers.items()}
             heard_s |= {f"replica-{number}": at_s for number, (_, at_s) in self._replicas.items()}
         return {
@@ -135,11 +135,11 @@ class Members:
             if now_s - at_s > HEARD_WITHIN_S
         }
 
-    def merged(self) -> WorkerState | None:
+    def merged_state(self) -> WorkerState | None:
         """Return the merged state of all workers as reported so far, or None if there is none."""
-        with self._merging:
+        with self._merge_lock:
             with self._changed:
-                counting, now_s = self._counting, self._attention.look()
+                counting, now_s = self._counting, self._stopwatch.elapsed_s()
                 states, known = counting.states(), counting.merged
             is_known = (
                 known is not None
@@ -147,23 +147,23 @@ class Members:
                 and not any(map(is_not, states, known.states))
             )
             state = known.state if known is not None and is_known else merge_states(states)
-            counting.merged = _Merged(states, state, now_s)
+            counting.merged = _MergedStateCache(states, state, now_s)
         return state
 
-    def recently_merged(self) -> WorkerState | None:
+    def cached_merged_state(self) -> WorkerState | None:
         """Return the merged worker state, possibly cached. Use it for status reports, not checkpoints."""
         with self._changed:
             known, reports = self._counting.merged, self._counting.last.values()
             if (
                 known is not None
-                and self._attention.look() - known.at_s < metrics_age_s(len(reports))
+                and self._stopwatch.elapsed_s() - known.at_s < max_metrics_age_s(len(reports))
                 and any(report.phase == "learning" for report in reports)
             ):
                 return known.state
-        return self.merged()
+        return self.merged_state()
 
     def states(self) -> list[WorkerState]:
-        """Return the separate sets of stream offsets and metrics that merged() combines."""
+        """Return the separate sets of stream offsets and metrics that merged_state() combines."""
         with self._changed:
             return self._counting.states()
 
@@ -175,20 +175,20 @@ class Members:
             return examples, max((report.event_ts_us for report in reports), default=0)
 
     @property
-    def counted(self) -> Positions:
+    def counted_positions(self) -> Positions:
         """The stream offsets up to which workers have reported metrics since the last reset(), as a copy."""
         with self._changed:
             return dict(self._counting.counted)
 
-    def wait_counted(self, positions: Mapping[str, int], timeout_s: float) -> bool:
+    def wait_for_metrics(self, positions: Mapping[str, int], timeout_s: float) -> bool:
         """Wait until workers have reported metrics up to these stream offsets. Return False on timeout."""
 
-        def has_counted() -> bool:
+        def has_reached_positions() -> bool:
             counted = self._counting.counted
             return all(counted.get(p, 0) >= at for p, at in positions.items())
 
         with self._changed:
-            return self._changed.wait_for(has_counted, timeout_s)
+            return self._changed.wait_for(has_reached_positions, timeout_s)
 
     def wait_for_heartbeat(self, timeout_s: float) -> None:
         with self._changed:
@@ -197,17 +197,17 @@ class Members:
     def wait_for(self, holds: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until `holds` is true, checking after each heartbeat. Return False on timeout.
 
-        `holds` runs under the lock, so it must not call merged().
+        `holds` runs under the lock, so it must not call merged_state().
         """
         with self._changed:
             return self._changed.wait_for(holds, timeout_s)
 
-    def _count(self, report: WorkerHeartbeat) -> None:
+    def _record_worker_state(self, report: WorkerHeartbeat) -> None:
         counting = self._counting
         if report.generation is None or report.generation < counting.since:
             return
         before = counting.last.get(report.worker)
-        is_new = before is None or _assignment(before) != _assignment(report)
+        is_new = before is None or _assignment_key(before) != _assignment_key(report)
         # Ignore a late heartbeat of an ended assignment, whose state is already carried.
         if is_new and before is not None and (before.generation or 0) > report.generation:
             return
@@ -227,5 +227,5 @@ class Members:
         counted |= {name: at for name, at in report.counted.items() if at > counted.get(name, -1)}
 
 
-def _assignment(report: WorkerHeartbeat) -> tuple[str, int | None]:
+def _assignment_key(report: WorkerHeartbeat) -> tuple[str, int | None]:
     return report.process, report.generation

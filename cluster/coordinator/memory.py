@@ -36,7 +36,7 @@ class MemoryForecast:
         self._samples[status.shard], (then_s, before) = samples, samples[0]
         left_s = (1 - fill) * (now_s - then_s) / (fill - before) if fill > before else None
         status = replace(status, memory_full_in_s=0.0 if fill >= 1 else left_s)
-        key = status.shard, _level(status)
+        key = status.shard, _warning_level(status)
         if (found := memory_problem(status)) and now_s >= self._due_s.get(key, now_s):
             self._due_s[key] = now_s + _REPEAT_S
             self._notify(f"warning: {found.text}; {found.advice}")
@@ -45,20 +45,20 @@ class MemoryForecast:
 
 def memory_problem(status: ShardStatus) -> Problem | None:
     """Return a warning if a shard is at or near its memory limit."""
-    if not _level(status):
+    if not _warning_level(status):
         return None
-    limit = formatting.size(status.memory_limit_bytes or 0)
+    limit = formatting.format_bytes(status.memory_limit_bytes or 0)
     text = (
         f"Shard {status.shard} uses {min(status.memory_fill, 1):.0%} of its memory limit of {limit}"
     )
     if status.memory_fill >= 1:
         text += ", so its tables no longer grow (train.on_full)"
     elif status.memory_full_in_s is not None:
-        text += f", and is full in {formatting.span(status.memory_full_in_s)} at its current growth"
+        text += f", and is full in {formatting.format_elapsed(status.memory_full_in_s)} at its current growth"
     advice = "give it more memory (train.memory), or set a ttl or an admission rule"
     return Problem("warning", text, advice, "memory")
 
 
-def _level(status: ShardStatus) -> int:
+def _warning_level(status: ShardStatus) -> int:
     fill, is_soon = status.memory_fill, (status.memory_full_in_s or math.inf) < _DAY_S
     return 3 if fill >= 1 else 2 if fill >= 0.8 else int(fill >= 0.5 and is_soon)

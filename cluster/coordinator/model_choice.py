@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, ForeignFileError, PsError, SpecError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
-from trilith.cluster.coordinator.trainers import Trainers
+from trilith.cluster.coordinator.trainers import TrainerMonitors
 from trilith.ps.store.serving_record import ServingRecord
 from trilith.serving.server.served_models import ServedModels
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _RETRY_S = 10.0
 
 
-def check_servers(job: CoordinatorContext) -> None:
+def check_multi_model_support(job: CoordinatorContext) -> None:
     """Raise SpecError if the job's serving configuration does not support serving additional models."""
     serve = job.plan.serve
     if not job.fleet.replicas:
@@ -41,7 +41,7 @@ def check_servers(job: CoordinatorContext) -> None:
         )
 
 
-class ModelChoice:
+class ServedModelSet:
     """The set of models that the replicas should serve. Changes are saved before they are sent. Thread-safe.
 
     record: The desired models. Version 0 means that the job has only ever served its own model.
@@ -50,52 +50,52 @@ class ModelChoice:
 
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         self._followed: dict[str, FollowedModel] = {}
-        self._wanted: ServedModels | None = None
+        self._desired_models: ServedModels | None = None
         # `record` lacks the stored models if this run cannot serve them.
-        self.record = self._stored = ServingRecord()
-        self._is_in_doubt = False
+        self.record = self._stored_record = ServingRecord()
+        self._is_save_uncertain = False
         self.faults: dict[str, str] = {}
-        self.trainers = Trainers(job.clock, job.lifecycle.stopped)
+        self.trainers = TrainerMonitors(job.clock, job.lifecycle.stopped)
 
     def load(self) -> ServingRecord:
         """Read and return the store's record. Raises StoreUnavailableError."""
         try:
-            self._stored = self._job.store.serving()
+            self._stored_record = self._job.store.read_serving_record()
         except (CorruptFileError, ForeignFileError) as error:
             self._job.notify(f"{error}; serving only the job's own model, and ending any pause")
-        return self._stored
+        return self._stored_record
 
-    def keep_held(self, held: HeldModels | None) -> None:
+    def save_hold(self, held: HeldModels | None) -> None:
         """Save a pause or hold, or its end. Raises FencedError, StoreUnavailableError."""
-        with self._changing:
-            if held != self._stored.held or self._is_in_doubt:
-                self._write(replace(self._stored, held=held))
+        with self._lock:
+            if held != self._stored_record.held or self._is_save_uncertain:
+                self._write(replace(self._stored_record, held=held))
 
-    def begin(self) -> None:
+    def start_serving(self) -> None:
         """Serve the models that load() found. Unreadable models are retried in the background."""
         job = self._job
-        if not self._stored.version:
+        if not self._stored_record.version:
             return
         try:
-            check_servers(job)
+            check_multi_model_support(job)
         except SpecError as error:
             job.notify(f"serving only the job's own model: {error}")
             return
-        self.record = self._stored
-        self._read_again()
-        self._report()
+        self.record = self._stored_record
+        self._reload_failed_models()
+        self._update_desired_models()
         if self.faults:
-            threading.Thread(target=self._retry, name="models", daemon=True).start()
+            threading.Thread(target=self._run_retry_loop, name="models", daemon=True).start()
 
-    def reported(self, report: ModelsReport) -> ServedModels | None:
+    def models_for_replica(self, report: ModelsReport) -> ServedModels | None:
         """Return the models that a replica should serve, or None if it reports that it has that list."""
-        wanted = self._wanted
+        wanted = self._desired_models
         return None if wanted is None or wanted.version == report.version else wanted
 
     @property
-    def live(self) -> str:
+    def live_model(self) -> str:
         """The name of the live model, which gets all traffic that no challenger gets."""
         return self.record.live or self._job.plan.name
 
@@ -104,7 +104,7 @@ class ModelChoice:
         """The names of all models, with the job's own first."""
         return [self._job.plan.name, *(source.name for source in self.record.sources)]
 
-    def followed(self, name: str) -> FollowedModel | None:
+    def followed_model(self, name: str) -> FollowedModel | None:
         """Return a served model that another job trains, or None for an unreadable or local model."""
         return self._followed.get(name)
 
@@ -115,7 +115,7 @@ class ModelChoice:
             raise SpecError("this job was not made from a job file, and cannot serve other models")
         return follow(source)
 
-    def change(
+    def update_models(
         self,
         update: Callable[[ServingRecord], ServingRecord],
         added: FollowedModel | None = None,
@@ -127,41 +127,41 @@ class ModelChoice:
         Nothing changes if this raises NoStoreError, StoreError, OperationCancelledError or an error of
         `update`.
         """
-        with self._changing:
+        with self._lock:
             version = self.record.version + 1
-            record = replace(update(self.record), version=version, held=self._stored.held)
+            record = replace(update(self.record), version=version, held=self._stored_record.held)
             if added is not None:
                 *others, newest = record.sources
                 record = replace(record, sources=(*others, replace(newest, added=version)))
-            requested.changes()
-            requested.waits_for("the store")
+            requested.mark_uncancelable()
+            requested.report_waiting("the store")
             self._write(record)
-            requested.goes_on()
+            requested.end_wait()
             self.record = record
             if added is not None:
                 self._followed = {**self._followed, added.name: replace(added, added=version)}
-            self._report()
-        self._job.fleet.nudge()
+            self._update_desired_models()
+        self._job.fleet.request_heartbeat()
         return version
 
     def _write(self, record: ServingRecord) -> None:
-        self._is_in_doubt = True  # a write that fails may still have replaced the file
-        self._job.store.keep_serving(record)
-        self._stored, self._is_in_doubt = record, False
+        self._is_save_uncertain = True  # a write that fails may still have replaced the file
+        self._job.store.save_serving_record(record)
+        self._stored_record, self._is_save_uncertain = record, False
 
-    def _report(self) -> None:
+    def _update_desired_models(self) -> None:
         names = {source.name for source in self.record.sources}
         self._followed = {n: model for n, model in self._followed.items() if n in names}
         self.faults = {name: fault for name, fault in self.faults.items() if name in names}
-        self._wanted = ServedModels(
+        self._desired_models = ServedModels(
             version=self.record.version,
-            live=self.live,
+            live=self.live_model,
             shares=dict(self.record.shares),
             followed=tuple(self._followed.values()),
         )
-        self.trainers.follow(self._followed.values())
+        self.trainers.monitor(self._followed.values())
 
-    def _read_again(self) -> bool:
+    def _reload_failed_models(self) -> bool:
         """Retry loading the models that were unreadable, and return whether any attempt succeeded."""
         has_new = False
         for source in self.record.sources:
@@ -174,16 +174,16 @@ class ModelChoice:
                     self._job.notify(f"model {source.name} cannot be served: {error}; trying again")
                 self.faults = {**self.faults, source.name: str(error)}
                 continue
-            with self._changing:
+            with self._lock:
                 self._followed = {**self._followed, source.name: model}
                 self.faults = {n: why for n, why in self.faults.items() if n != source.name}
             has_new = True
         return has_new
 
-    def _retry(self) -> None:
+    def _run_retry_loop(self) -> None:
         while self.faults and not self._job.lifecycle.stopped.wait(_RETRY_S):
-            if self._read_again():
+            if self._reload_failed_models():
                 try:
-                    self.change(lambda record: record)
+                    self.update_models(lambda record: record)
                 except PsError as error:
                     self._job.notify(f"cannot save the list of served models: {error}")

@@ -8,15 +8,15 @@ import numpy as np
 
 from trilith.base.errors import PsError
 from trilith.cluster.coordinator.reports import ModelScore
-from trilith.cluster.coordinator.stream_state import metrics_of
+from trilith.cluster.coordinator.stream_state import restore_metrics
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.worker.errors import MetricsError
-from trilith.worker.metrics.jackknife import margin_of, sums_without_each
+from trilith.worker.metrics.jackknife import jackknife_margin, leave_one_out_sums
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.metrics.summary import together
-from trilith.worker.state import state_in
+from trilith.worker.metrics.summary import combine_summaries
+from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -35,21 +35,21 @@ _LEVEL = 0.95
 def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
     """Compare each served model with the live model over their common time windows. Reads other jobs' stores."""
     choice, job = coordinator.models, coordinator.job
-    own = metrics_of(job.members.merged(), job.plan.train.metrics)
-    windows: dict[str, Windows] = {job.plan.name: _closed(own)}
+    own = restore_metrics(job.members.merged_state(), job.plan.train.metrics)
+    windows: dict[str, Windows] = {job.plan.name: _closed_windows(own)}
     for name in choice.names:
-        followed = choice.followed(name)
+        followed = choice.followed_model(name)
         if followed is not None:
-            windows[name] = _stored(followed)
-    live = windows.get(choice.live, {})
+            windows[name] = _read_stored_windows(followed)
+    live = windows.get(choice.live_model, {})
     return {
         name: score
         for name, found in windows.items()
-        if (score := compared(found, live)) is not None
+        if (score := compare_with_live(found, live)) is not None
     }
 
 
-def compared(challenger: Windows, live: Windows) -> ModelScore | None:
+def compare_with_live(challenger: Windows, live: Windows) -> ModelScore | None:
     """Compare a model's log loss with the live model's over common time windows. Return None if there are
     none.
 
@@ -62,21 +62,21 @@ def compared(challenger: Windows, live: Windows) -> ModelScore | None:
     ]
     if not common:
         return None
-    total = together([mine.metrics for mine, _ in common])
+    total = combine_summaries([mine.metrics for mine, _ in common])
     if total.log_loss is None:
         return None
     weights = np.array([mine.metrics.weight for mine, _ in common])
     apart = [(mine.metrics.log_loss or 0.0) - (its.metrics.log_loss or 0.0) for mine, its in common]
     difference, margin = float(np.average(apart, weights=weights)), None
     if len(common) >= _LEAST_WINDOWS:
-        found = sums_without_each(np.array(apart) * weights) / sums_without_each(weights)
-        margin = margin_of(found[1:], level=_LEVEL)
+        found = leave_one_out_sums(np.array(apart) * weights) / leave_one_out_sums(weights)
+        margin = jackknife_margin(found[1:], level=_LEVEL)
     return ModelScore(
         total.examples, total.log_loss, total.auc, total.calibration, difference, margin
     )
 
 
-def _closed(metrics: ProgressiveMetrics) -> Windows:
+def _closed_windows(metrics: ProgressiveMetrics) -> Windows:
     """Return the closed windows. A challenger has no served predictions, so all models are scored at training."""
     return {
         (window.begin_us, window.end_us): window
@@ -85,14 +85,14 @@ def _closed(metrics: ProgressiveMetrics) -> Windows:
     }
 
 
-def _stored(model: FollowedModel) -> Windows:
+def _read_stored_windows(model: FollowedModel) -> Windows:
     """Return the per-window metrics in another job's newest checkpoint, or an empty dict if it is unreadable."""
     try:
         manifest = CheckpointCatalog(open_location(model.store)).newest_intact()
-        state = None if manifest is None else state_in(manifest)
+        state = None if manifest is None else read_worker_state(manifest)
         if state is None:
             return {}
         spec = MetricsSpec.from_dict(state.metrics["spec"])
-        return _closed(ProgressiveMetrics.from_dict(state.metrics, spec))
+        return _closed_windows(ProgressiveMetrics.from_dict(state.metrics, spec))
     except (PsError, MetricsError, KeyError, TypeError):
         return {}

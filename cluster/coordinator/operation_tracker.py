@@ -27,13 +27,13 @@ _STOPPING = "the job is stopping"
 class WaitReporter:
     """An interface for reporting what an admin operation is waiting for. This base class does nothing."""
 
-    def waits_for(self, what: str, now: str = "") -> None:
+    def report_waiting(self, what: str, now: str = "") -> None:
         """Report, on every poll, what the operation waits for and its progress. Raises OperationCancelledError."""
 
-    def goes_on(self) -> None:
+    def end_wait(self) -> None:
         """Report that the admin operation has stopped waiting. Raises OperationCancelledError if canceled."""
 
-    def changes(self) -> None:
+    def mark_uncancelable(self) -> None:
         """Report that the operation now changes the job and cannot be canceled. Raises OperationCancelledError."""
 
 
@@ -49,99 +49,99 @@ class RunningOperation(WaitReporter):
         self._clock = clock
         self._notify = notify
         self._since_us = clock.now_us()
-        self._deciding = threading.Lock()
+        self._cancel_lock = threading.Lock()
         self._is_changing = False
         self._cancelled: str | None = None
         self._waits_for: str | None = None
-        self._what: str | None = None
+        self._wait_reason: str | None = None
         self._waits_since_s = 0.0
         self._reported: set[str] = set()
         self.ended = threading.Event()
 
-    def waits_for(self, what: str, now: str = "") -> None:
+    def report_waiting(self, what: str, now: str = "") -> None:
         """Record what the operation is waiting for, and log it once if the wait is long."""
-        self._check()
+        self._raise_if_canceled()
         now_s = self._clock.monotonic_s()
-        if what != self._what:
-            self._what, self._waits_since_s = what, now_s
+        if what != self._wait_reason:
+            self._wait_reason, self._waits_since_s = what, now_s
         self._waits_for = f"{what}; {now}" if now else what
         if now_s - self._waits_since_s >= _NOTIFY_AFTER_S and what not in self._reported:
             self._reported.add(what)
             self._notify(f"{self.name} waits for {self._waits_for}")
 
-    def goes_on(self) -> None:
-        self._what = self._waits_for = None
-        self._check()
+    def end_wait(self) -> None:
+        self._wait_reason = self._waits_for = None
+        self._raise_if_canceled()
 
-    def changes(self) -> None:
-        self._what = self._waits_for = None
-        with self._deciding:
-            self._check()
+    def mark_uncancelable(self) -> None:
+        self._wait_reason = self._waits_for = None
+        with self._cancel_lock:
+            self._raise_if_canceled()
             self._is_changing = True
 
     def cancel(self, why: str) -> bool:
         """Cancel the operation with a reason. Return False if it has already started to change the job."""
-        with self._deciding:
+        with self._cancel_lock:
             if self._is_changing:
                 return False
             self._cancelled = why
             return True
 
-    def seen(self) -> Operation:
+    def snapshot(self) -> Operation:
         return Operation(self.name, self._waits_for, self._since_us, not self._is_changing)
 
-    def _check(self) -> None:
+    def _raise_if_canceled(self) -> None:
         if self._cancelled is not None:
             raise OperationCancelledError(
                 f"{self.name} was cancelled ({self._cancelled}); nothing was changed"
             )
 
 
-class Operations:
+class OperationTracker:
     """A thread-safe registry of a job's running operations. Changing the job requires the lock `turn`."""
 
     def __init__(self, clock: Clock, notify: Callable[[str], None]) -> None:
         self.turn = threading.Lock()
         self._clock = clock
         self._notify = notify
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         self._in_flight: list[RunningOperation] = []
         self._holder: RunningOperation | None = None
         # The job state to report while an operation holds the lock, or None.
         self.state: str | None = None
         self._is_stopping = False
 
-    def listed(self) -> tuple[Operation, ...]:
-        with self._changing:
-            return tuple(operation.seen() for operation in self._in_flight)
+    def list_running(self) -> tuple[Operation, ...]:
+        with self._lock:
+            return tuple(operation.snapshot() for operation in self._in_flight)
 
     @contextmanager
-    def begun(self, name: str, *, is_single: bool = False) -> Iterator[RunningOperation]:
+    def track(self, name: str, *, is_single: bool = False) -> Iterator[RunningOperation]:
         """Register an operator command for the duration of the context.
 
         With `is_single`, raises JobBusyError if an operation whose name has the same first word is in flight.
         """
         operation = RunningOperation(name, self._clock, self._notify)
-        with self._changing:
+        with self._lock:
             for other in self._in_flight:
                 if is_single and other.kind == operation.kind:
-                    raise _rejected(other, name)
+                    raise _busy_error(other, name)
             if self._is_stopping:
                 operation.cancel(_STOPPING)  # it must not change the job after the last checkpoint
             self._in_flight.append(operation)
         try:
             yield operation
         finally:
-            with self._changing:
+            with self._lock:
                 self._in_flight.remove(operation)
             operation.ended.set()
 
     @contextmanager
-    def last(self, name: str) -> Iterator[RunningOperation]:
+    def track_shutdown(self, name: str) -> Iterator[RunningOperation]:
         """Register the job's shutdown, which cancels all waiting and later operations, and cannot be canceled."""
         operation = RunningOperation(name, self._clock, self._notify)
-        operation.changes()
-        with self._changing:
+        operation.mark_uncancelable()
+        with self._lock:
             self._is_stopping = True
             for other in self._in_flight:
                 other.cancel(_STOPPING)
@@ -149,11 +149,11 @@ class Operations:
         try:
             yield operation
         finally:
-            with self._changing:
+            with self._lock:
                 self._in_flight.remove(operation)
 
     @contextmanager
-    def alone(
+    def exclusive(
         self, operation: RunningOperation, state: str | None, *, timeout_s: float = TURN_S
     ) -> Iterator[None]:
         """Hold the lock for changing the job, and report `state` as the job's state meanwhile.
@@ -164,11 +164,11 @@ class Operations:
         while not self.turn.acquire(timeout=_POLL_S):
             holder = self._holder
             if self._clock.monotonic_s() >= by_s:
-                raise _rejected(holder, operation.name)
-            operation.waits_for(f"{_called(holder)} to end")
+                raise _busy_error(holder, operation.name)
+            operation.report_waiting(f"{_operation_name(holder)} to end")
         self._holder, self.state = operation, state
         try:
-            operation.goes_on()
+            operation.end_wait()
             yield
         finally:
             self._holder = self.state = None
@@ -179,7 +179,7 @@ class Operations:
 
         Raises SpecError if there is no clear match, or JobBusyError if it is already changing the job.
         """
-        with self._changing:
+        with self._lock:
             found = list(self._in_flight)
         chosen = [operation for operation in found if name in (None, operation.name)]
         names = ", ".join(repr(operation.name) for operation in found)
@@ -190,7 +190,7 @@ class Operations:
         if name is None and len(chosen) > 1:
             raise SpecError(f"several operations are in progress; name the one to cancel: {names}")
         operation = chosen[-1]
-        seen = operation.seen()
+        seen = operation.snapshot()
         if not operation.cancel("by an operator"):
             raise JobBusyError(
                 f"{operation.name} is already changing the job, so it can no longer be canceled; it will run "
@@ -200,11 +200,11 @@ class Operations:
         return seen
 
 
-def _called(holder: RunningOperation | None) -> str:
+def _operation_name(holder: RunningOperation | None) -> str:
     return "an automatic operation" if holder is None else holder.name
 
 
-def _rejected(holder: RunningOperation | None, name: str) -> JobBusyError:
+def _busy_error(holder: RunningOperation | None, name: str) -> JobBusyError:
     return JobBusyError(
-        f"{_called(holder)} is in progress, so {name} was not started; try again when it has finished"
+        f"{_operation_name(holder)} is in progress, so {name} was not started; try again when it has finished"
     )

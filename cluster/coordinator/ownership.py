@@ -8,18 +8,18 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
-from trilith.cluster.coordinator.pace import beat_s
+from trilith.cluster.coordinator.pace import heartbeat_s
 from trilith.cluster.coordinator.parallelism import Parallelism, WorkerLimit
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.parts import resume
-from trilith.ingest.sources.passes import name_in_source, pass_of, positions_in_all_passes
-from trilith.ingest.sources.staged import staged
-from trilith.ingest.stream.events import live, recognise, retained
-from trilith.ps.store.names import retired_in
-from trilith.ps.store.retired import with_retired
-from trilith.ps.stream import stage_at, stage_of
+from trilith.ingest.sources.parts import resume_source
+from trilith.ingest.sources.passes import pass_number, positions_in_all_passes, strip_pass_suffix
+from trilith.ingest.sources.staged import as_staged_source
+from trilith.ingest.stream.events import as_live, as_retaining_source, match_partitions
+from trilith.ps.store.names import retired_files
+from trilith.ps.store.retired import load_retired
+from trilith.ps.stream import current_stage, split_stage
 from trilith.worker.heartbeat import Assignment
-from trilith.worker.metrics.progressive import carried_state
+from trilith.worker.metrics.progressive import carry_over_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -63,44 +63,44 @@ class Partitions:
     def __init__(self, source: Source, notify: Callable[[str], None]) -> None:
         self._source = source
         self._notify = notify
-        self.staged = staged(source)
+        self.staged = as_staged_source(source)
         self.stage: Stage | None = None if self.staged is None else "history"
         self.uneven: frozenset[str] = frozenset()
-        self.is_live = live(source) is not None
+        self.is_live = as_live(source) is not None
         self.poll_s = _LIVE_POLL_S if self.is_live else _POLL_S
 
     def names(self, known: Collection[str]) -> Sequence[str]:
         """Return the names of the partitions to train on now. `known` lists the names already in use."""
-        found = self.names_in(self.stage, known)
+        found = self.names_in_stage(self.stage, known)
         gone = sorted(self.uneven.difference(found))
-        return [*found, *(name for name in gone if stage_at({name: 1}) == self.stage)]
+        return [*found, *(name for name in gone if current_stage({name: 1}) == self.stage)]
 
-    def names_in(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
+    def names_in_stage(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
         """Return the partitions of one stage (history or live), or all if None. Raises SourceError."""
-        for note in recognise(self._source, known):
+        for note in match_partitions(self._source, known):
             self._notify(note)
         if self.staged is not None and stage is not None:
-            return self.staged.stage(stage).partitions()
+            return self.staged.stage_source(stage).partitions()
         return self._source.partitions()
 
-    def check(self) -> None:
+    def check_history_not_empty(self) -> None:
         """Raise SourceError if the job is in its history stage and the history is empty."""
         if self.staged is None or self.stage != "history":
             return
-        if not self.staged.stage("history").partitions():
+        if not self.staged.stage_source("history").partitions():
             raise SourceError(
                 "history",
                 0,
                 "the historical data has no records; check stages.history in the job file",
             )
 
-    def take_up(self, positions: Positions, event_ts_us: int, passes: int) -> None:
+    def resume_at(self, positions: Positions, event_ts_us: int, passes: int) -> None:
         """Resume reading at a checkpoint's stream offsets. `event_ts_us` is the last event time trained on.
 
         Raises SpecError if only one of the checkpoint and the job uses separate history and live stages.
         """
-        resume(self._source, positions_in_all_passes(positions, passes), event_ts_us)
-        stages = {None if found is None else found[0] for found in map(stage_of, positions)}
+        resume_source(self._source, positions_in_all_passes(positions, passes), event_ts_us)
+        stages = {None if found is None else found[0] for found in map(split_stage, positions)}
         if not stages:
             self.stage = None if self.staged is None else "history"
             return
@@ -116,20 +116,20 @@ class Partitions:
             )
         if None not in stages:
             self.stage = "live" if "live" in stages else "history"
-            recognise(self._source, list(positions))
+            match_partitions(self._source, list(positions))
 
-    def keep(self, job: str, positions: Positions, passes: int) -> None:
+    def retain_from(self, job: str, positions: Positions, passes: int) -> None:
         """Tell a source with a retention policy not to delete records at or after these offsets."""
-        source = retained(self._source)
+        source = as_retaining_source(self._source)
         if source is not None:
             # A later pass starts over at 0. A live stream has only one pass.
             at = positions if passes == 1 or self.staged is not None else {}
-            source.keep(
+            source.retain_from(
                 job, {partition: at.get(partition, 0) for partition in self._source.partitions()}
             )
 
 
-class Ownership:
+class PartitionOwnership:
     """The assignment of stream partitions to live workers. Any thread may read it.
 
     `store` issues the fencing tokens, and `is_fit` returns whether a worker may get partitions.
@@ -155,20 +155,20 @@ class Ownership:
         self._clock = clock
         self._is_fit = is_fit
         # Acquire these locks in this order. Listing partitions may be slow.
-        self._listing, self._changing = threading.Lock(), threading.Lock()
+        self._listing_lock, self._lock = threading.Lock(), threading.Lock()
         self._owners: dict[int, _Owner] = {}
-        self._known: tuple[str, ...] = ()
+        self._known_partitions: tuple[str, ...] = ()
         self._in_use: frozenset[str] = frozenset()
         self._polled_s: float | None = None
         self._began_s = clock.monotonic_s()
-        self._retired_in: list[str] = []
+        self._retired_files: list[str] = []
         self._retired: set[str] = set()
         self._retired_offsets: Positions = {}
         self.returned: set[str] = set()
         self.skips: Skips = {}
         self.active = WorkerLimit(0)
 
-    def of(self, worker: int, process: str) -> Assignment | None:
+    def assignment_for(self, worker: int, process: str) -> Assignment | None:
         """Return the assignment of a worker process, or None."""
         owner = self._owners.get(worker)
         return owner.assignment if owner is not None and owner.process == process else None
@@ -176,15 +176,15 @@ class Ownership:
     def record_positions(self, positions: Positions) -> None:
         """Record which partition names already have offsets, so that later assignments use the same names."""
         if not self._in_use.issuperset(positions):
-            self._in_use |= {name for name in positions if pass_of(name) == 0}
+            self._in_use |= {name for name in positions if pass_number(name) == 0}
 
     def record_uneven(self, uneven: frozenset[str]) -> None:
         """Record the partitions in which the shard leaders' offsets differ now. See Partitions.uneven."""
         self._partitions.uneven = uneven
-        if not uneven.issubset(self._known):
+        if not uneven.issubset(self._known_partitions):
             self._polled_s = None
 
-    def owned(self) -> dict[str, int]:
+    def partition_owners(self) -> dict[str, int]:
         """Return the worker that owns each partition."""
         owners = self._owners
         return {p: w for w, owner in owners.items() for p in owner.assignment.partitions}
@@ -196,39 +196,45 @@ class Ownership:
     @property
     def is_empty(self) -> bool:
         """Whether the source has no partitions and never will, as with an empty file."""
-        return self._polled_s is not None and not self._known and not self._partitions.is_live
+        return (
+            self._polled_s is not None
+            and not self._known_partitions
+            and not self._partitions.is_live
+        )
 
-    def live(self) -> dict[int, str]:
+    def live_workers(self) -> dict[int, str]:
         """Return the process ID of each worker that is up, has reported recently, and runs the job's code."""
-        silent_s = max(SILENT_S, _SILENT_BEATS * beat_s(self._fleet.workers))
+        silent_s = max(SILENT_S, _SILENT_BEATS * heartbeat_s(self._fleet.workers))
         return {
             worker: report.process
-            for worker, report in sorted(self._members.heard_within(silent_s).items())
+            for worker, report in sorted(self._members.recent_heartbeats(silent_s).items())
             if report.process == self._fleet.worker_process(worker) and self._is_fit(worker)
         }
 
-    def review(self, must_wait: Callable[[set[str]], bool] = lambda _: False) -> list[int]:
+    def rebalance(self, must_wait: Callable[[set[str]], bool] = lambda _: False) -> list[int]:
         """Reassign partitions if necessary, and return the workers whose assignment changed.
 
-        must_wait: Called with the listed partitions before they are assigned (see Retirement.step).
+        must_wait: Called with the listed partitions before they are assigned (see OffsetRetirement.step).
         Nothing changes if this raises FencedError or StoreUnavailableError.
         """
         waited_s = self._clock.monotonic_s() - self._began_s
         self._parallelism.observe(*self._members.progress())
-        limit = self._parallelism.limit(self._fleet.workers)
-        if not self._owners and len(self.live()) < limit.workers and waited_s < _SETTLE_S:
+        limit = self._parallelism.worker_limit(self._fleet.workers)
+        if not self._owners and len(self.live_workers()) < limit.workers and waited_s < _SETTLE_S:
             return []
-        self._read_retired()
-        self._look()
-        self.returned = self._retired.intersection(self._known)
-        if must_wait(set(self._known)):
+        self._load_retired_offsets()
+        self._poll_partitions()
+        self.returned = self._retired.intersection(self._known_partitions)
+        if must_wait(set(self._known_partitions)):
             return []
-        with self._changing:
-            if retired_in(self._saved()) != self._retired_in:
+        with self._lock:
+            if retired_files(self._saved_positions()) != self._retired_files:
                 return []  # a rollback has just replaced them
-            self.returned = self._retired.intersection(self._known)  # the stage may have changed
-            live, known = self.live(), len(self._known)
-            changed = self._deal(live, limit.workers)
+            self.returned = self._retired.intersection(
+                self._known_partitions
+            )  # the stage may have changed
+            live, known = self.live_workers(), len(self._known_partitions)
+            changed = self._rebalance_partitions(live, limit.workers)
         if known <= limit.workers and known < self._fleet.workers:
             limit = WorkerLimit(known, f"the stream has {known} partition(s)")
         is_short = len(live) < limit.workers
@@ -243,7 +249,7 @@ class Ownership:
         stage: Stage | None = None,
         uneven: frozenset[str] = frozenset(),
     ) -> None:
-        """Take all partitions from the workers. The next review() reassigns them with a new fencing token.
+        """Take all partitions from the workers. The next rebalance() reassigns them with a new fencing token.
 
         skips: The offset ranges to skip from now on. state: Replaces the workers' accumulated metrics.
         stage: The stage (history or live) to continue with, or None to keep the current stage.
@@ -251,9 +257,11 @@ class Ownership:
         Raises SourceError, without changing anything, if the stage's partitions cannot be listed.
         """
         is_other = stage is not None and self._partitions.stage not in (None, stage)
-        with self._listing if is_other else nullcontext(), self._changing:
+        with self._listing_lock if is_other else nullcontext(), self._lock:
             if is_other:
-                self._known = tuple(sorted(self._partitions.names_in(stage, self._in_use)))
+                self._known_partitions = tuple(
+                    sorted(self._partitions.names_in_stage(stage, self._in_use))
+                )
                 self._polled_s = self._clock.monotonic_s()
             self.skips = dict(skips)
             self._members.reset(state, self._store.generation + 1)
@@ -264,50 +272,52 @@ class Ownership:
                 self._partitions.stage, self._partitions.uneven = stage, frozenset()
             if uneven:
                 self._partitions.uneven = uneven
-                self._known = tuple(sorted(uneven.union(self._known)))
+                self._known_partitions = tuple(sorted(uneven.union(self._known_partitions)))
 
-    def _saved(self) -> Positions:
+    def _saved_positions(self) -> Positions:
         return {} if (newest := self._store.newest) is None else newest.positions
 
-    def _read_retired(self) -> None:
-        saved = self._saved()
-        if (files := retired_in(saved)) != self._retired_in:
-            positions = with_retired(self._store.checkpoints("reading offsets").location, saved)
+    def _load_retired_offsets(self) -> None:
+        saved = self._saved_positions()
+        if (files := retired_files(saved)) != self._retired_files:
+            positions = load_retired(self._store.require_store("reading offsets").location, saved)
             self.record_positions(positions)
             self._retired_offsets = {
                 partition: at for partition, at in positions.items() if partition not in saved
             }
-            self._retired = set(map(name_in_source, self._retired_offsets))
-            self._retired_in, self._polled_s = files, None
+            self._retired = set(map(strip_pass_suffix, self._retired_offsets))
+            self._retired_files, self._polled_s = files, None
 
-    def _look(self) -> None:
-        with self._listing:
+    def _poll_partitions(self) -> None:
+        with self._listing_lock:
             now_s, polled_s = self._clock.monotonic_s(), self._polled_s
             if polled_s is None or now_s - polled_s >= self._partitions.poll_s:
-                self._known = tuple(sorted(self._partitions.names(self._in_use | set(self._known))))
+                self._known_partitions = tuple(
+                    sorted(self._partitions.names(self._in_use | set(self._known_partitions)))
+                )
                 self._polled_s = now_s
 
-    def _assignment(
+    def _build_assignment(
         self, generation: int, own: tuple[str, ...], state: WorkerState | None, *, is_fresh: bool
     ) -> Assignment:
-        total = len(self._known) - len(self.returned)
+        total = len(self._known_partitions) - len(self.returned)
         # A worker that already owned partitions may not have reported all its counts for them yet.
         continues = is_fresh and len(own) == total
         if state is not None and not continues:
             # The worker then starts its metrics from zero, so they are not sent.
-            state = replace(state, metrics=carried_state(state.metrics))
+            state = replace(state, metrics=carry_over_state(state.metrics))
         retired = self._retired_offsets if own else {}
         return Assignment(generation, own, self.skips, state, continues, total, retired)
 
-    def _deal(self, live: dict[int, str], limit: int) -> list[int]:
+    def _rebalance_partitions(self, live: dict[int, str], limit: int) -> list[int]:
         before = {
             worker: owner.assignment.partitions
             for worker, owner in self._owners.items()
             if live.get(worker) == owner.process
         }
         active = sorted(live, key=lambda worker: not before.get(worker))[:limit]
-        ready = set(self._known) - self.returned
-        wanted = dict.fromkeys(live, ()) | assign(ready, active, before)
+        ready = set(self._known_partitions) - self.returned
+        wanted = dict.fromkeys(live, ()) | assign_partitions(ready, active, before)
         changed = sorted(
             worker
             for worker, own in wanted.items()
@@ -319,9 +329,9 @@ class Ownership:
             return []
         kept = {worker: self._owners[worker] for worker in wanted if worker not in changed}
         if changed:
-            generation, state = self._store.draw(), self._members.merged()
+            generation, state = self._store.next_generation(), self._members.merged_state()
             for worker in changed:
-                given = self._assignment(
+                given = self._build_assignment(
                     generation, wanted[worker], state, is_fresh=worker not in before
                 )
                 kept[worker] = _Owner(live[worker], given)
@@ -329,7 +339,7 @@ class Ownership:
         return changed
 
 
-def assign(
+def assign_partitions(
     partitions: Collection[str], workers: Collection[int], before: Mapping[int, Sequence[str]]
 ) -> dict[int, tuple[str, ...]]:
     """Distribute partitions evenly and deterministically over workers, each in ascending order.

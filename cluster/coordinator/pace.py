@@ -22,38 +22,40 @@ _SEALS_PER_POLL = 4
 _MERGED_PER_S, _ALWAYS_MERGED = 20, 4
 
 
-def beat_s(workers: int) -> float:
+def heartbeat_s(workers: int) -> float:
     """Return the time between two regular heartbeats of a worker."""
-    return min(workers / _HEARTBEATS_PER_S, _LONGEST_BEAT_S) if is_slowed(workers) else BEAT_S
+    return min(workers / _HEARTBEATS_PER_S, _LONGEST_BEAT_S) if is_throttled(workers) else BEAT_S
 
 
-def is_slowed(workers: int) -> bool:
+def is_throttled(workers: int) -> bool:
     """Return whether a job has so many workers that their heartbeats are slowed down."""
     return workers > _PROMPT_WORKERS
 
 
-def review_s(workers: int) -> float:
+def review_interval_s(workers: int) -> float:
     """Return the minimum interval between scans of all worker heartbeats, in seconds."""
-    return min(beat_s(workers) / 2, _LONGEST_REVIEW_S) if is_slowed(workers) else 0.0
+    return min(heartbeat_s(workers) / 2, _LONGEST_REVIEW_S) if is_throttled(workers) else 0.0
 
 
-def poll_s(shards: int) -> float:
+def shard_poll_interval_s(shards: int) -> float:
     """Return the minimum interval between status polls of all shards, in seconds. It is 0 for small jobs."""
     return shards / _POLLS_PER_S if shards > _POLLS_PER_S else 0.0
 
 
-def metrics_age_s(workers: int) -> float:
+def max_metrics_age_s(workers: int) -> float:
     """Return the number of seconds for which the job status may reuse cached training metrics."""
     return workers / _MERGED_PER_S if workers > _ALWAYS_MERGED else 0.0
 
 
-def checkpoint_s(workers: int, wanted_s: float) -> float:
+def checkpoint_interval_s(workers: int, wanted_s: float) -> float:
     """Return the checkpoint interval in seconds: `wanted_s`, or longer if the job has many workers."""
     return (
-        max(wanted_s, _BEATS_PER_CHECKPOINT * beat_s(workers)) if is_slowed(workers) else wanted_s
+        max(wanted_s, _BEATS_PER_CHECKPOINT * heartbeat_s(workers))
+        if is_throttled(workers)
+        else wanted_s
     )
 
 
-def seal_s(shards: int, sync_interval_s: float) -> float:
+def seal_interval_s(shards: int, sync_interval_s: float) -> float:
     """Return the interval between model versions in seconds: `sync_interval_s`, or longer with many shards."""
-    return max(sync_interval_s, poll_s(shards) / _SEALS_PER_POLL)
+    return max(sync_interval_s, shard_poll_interval_s(shards) / _SEALS_PER_POLL)

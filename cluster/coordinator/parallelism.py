@@ -32,7 +32,9 @@ class Parallelism:
     def __init__(self, train: TrainSection, cpus: int | None) -> None:
         self._train, self._cpus = train, cpus
         self._batch = batch = train.full_batch_size
-        self._age = min(max(_EXAMPLES, _FEWEST_BATCHES * batch), _MOST_BATCHES * batch)
+        self._examples_per_worker = min(
+            max(_EXAMPLES, _FEWEST_BATCHES * batch), _MOST_BATCHES * batch
+        )
         self._drift_s = MAX_DRIFT_S if train.max_drift_s is None else train.max_drift_s
         self._examples = 0
         self._sample_start = 0, 0
@@ -53,7 +55,7 @@ class Parallelism:
             self._samples.append(batches * self._drift_s / elapsed_s if elapsed_s else inf)
             self._density = min(max(self._density, min(self._samples)), max(self._samples))
 
-    def limit(self, workers: int) -> WorkerLimit:
+    def worker_limit(self, workers: int) -> WorkerLimit:
         """Return how many of the job's workers should own partitions now."""
         limits = [WorkerLimit(workers)]
         if self._train.active_workers == "all":
@@ -61,17 +63,17 @@ class Parallelism:
         if self._cpus is not None:
             limits.append(WorkerLimit(self._cpus, f"this process can use {self._cpus} CPU(s)"))
         if self._density < workers:
-            need = f"{self._batch:,} examples per {formatting.span(self._drift_s)} of event time"
+            need = f"{self._batch:,} examples per {formatting.format_elapsed(self._drift_s)} of event time"
             reason = f"the stream is sparse; each worker needs {need}"
-            limits.append(WorkerLimit(_power_of_two(self._density), reason))
-        if self._examples < workers * self._age:
-            active = _power_of_two(self._examples / self._age)
-            due = min(2 * active, workers) * self._age
+            limits.append(WorkerLimit(_floor_power_of_two(self._density), reason))
+        if self._examples < workers * self._examples_per_worker:
+            active = _floor_power_of_two(self._examples / self._examples_per_worker)
+            due = min(2 * active, workers) * self._examples_per_worker
             reason = f"the model is young; more workers start at {due:,} examples"
             limits.append(WorkerLimit(active, reason))
         return min(limits, key=lambda limit: limit.workers)
 
 
-def _power_of_two(workers: float) -> int:
+def _floor_power_of_two(workers: float) -> int:
     """Round down to a power of two, because each change interrupts the workers."""
     return 1 << max(int(workers), 1).bit_length() - 1

@@ -53,14 +53,14 @@ class FittedPlan(Generic[AnyConfig]):
     rows: Mapping[str, int] | None = None  # of each table in the checkpoint
 
 
-def fit_plan(
+def adapt_plan(
     plan: AnyConfig, catalog: CheckpointCatalog, wanted: ResumeSpec
 ) -> FittedPlan[AnyConfig]:
     """Adapt a job configuration to the checkpoint that the job resumes or warm-starts from.
 
     Raises NoCheckpointError, StoreUnavailableError, ForeignFileError, JobFileError.
     """
-    stored = catalog.survey().newest
+    stored = catalog.take_inventory().newest_manifest
     if stored is None:
         if plan.init_from is None:
             return FittedPlan(plan)
@@ -70,7 +70,7 @@ def fit_plan(
         return FittedPlan(fitted, start.reported, start)
     if wanted.epoch is not None:
         stored = catalog.read_epoch(wanted.epoch)
-    fitted = plan.fitted(TrainedModel(stored.description, wanted.reset))
+    fitted = plan.with_stored_model(TrainedModel(stored.description, wanted.reset))
     notes, shards = list[str](), len(stored.shards)
     if not stored.aligned and shards != len(fitted.shards) and not fitted.needs_local_shard:
         # Rows at different stream offsets cannot share a shard.
@@ -93,19 +93,19 @@ def fit_plan(
 def check_plan(plan: AnyConfig, wanted: ResumeSpec) -> FittedPlan[AnyConfig]:
     """Check that a job is compatible with its checkpoint store, without locking the store or reading weights.
 
-    Raises IncompatibleModelError, SpecError, and the errors of fit_plan().
+    Raises IncompatibleModelError, SpecError, and the errors of adapt_plan().
     """
     if plan.store is None:
         return FittedPlan(plan)
     location = open_location(plan.store.url)
     catalog = CheckpointCatalog(location)
-    fitted = fit_plan(plan, catalog, wanted)
+    fitted = adapt_plan(plan, catalog, wanted)
     restorer = Restorer(location, catalog, _notify_nothing, plan.store.compact_after.memory_bytes)
     restorer.check(fitted.plan.shards, wanted)
     return fitted
 
 
-def recover(
+def plan_recovery(
     plan: Plan,
     store: CheckpointStore,
     wanted: ResumeSpec,
@@ -122,16 +122,18 @@ def recover(
     """
     specs = plan.shards
     if start is not None:
-        store.restoring().check(specs, wanted)
-        begun = store.write_start(start)
+        store.make_restorer().check(specs, wanted)
+        begun = store.write_warm_start(start)
         return Recovery(specs, begun.shards, begun, begun.at.epoch, is_new=True)
-    with store.reading() as catalog:
-        stored = catalog.survey().newest
+    with store.open_catalog() as catalog:
+        stored = catalog.take_inventory().newest_manifest
     if successor:
         wanted = ResumeSpec()
         if stored is not None:
             specs = plan.shard_specs(len(stored.shards))
-    chosen = store.restoring().choose(specs, wanted, damaged or set(), store.generation)
+    chosen = store.make_restorer().choose_checkpoint(
+        specs, wanted, damaged or set(), store.generation
+    )
     manifest = chosen.manifest
     is_new = manifest is not None and (
         bool(damaged) or wanted.epoch is not None or chosen.is_rewritten

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import NonFiniteWeightsError, PsError, fault_of
-from trilith.cluster.coordinator.pace import beat_s, checkpoint_s, seal_s
+from trilith.base.errors import NonFiniteWeightsError, PsError, error_signature
+from trilith.cluster.coordinator.pace import checkpoint_interval_s, heartbeat_s, seal_interval_s
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.heartbeat import REST_BEATS
 
@@ -64,39 +64,42 @@ class Schedule:
         self._is_worth_saving = is_worth_saving
         self.state_error: WorkerStateError | NonFiniteWeightsError | None = None
 
-    def seal(self) -> None:
+    def run_seal_loop(self) -> None:
         """Create a model version at every sync interval, unless a checkpoint has just created one.
 
         An idle job creates fewer. Its workers are resting by then, so they report their next batch at once.
         """
         job, checkpoints = self._job, self._checkpoints
-        every_s = seal_s(job.shards, job.plan.serve.sync_interval_s)
+        every_s = seal_interval_s(job.shard_count, job.plan.serve.sync_interval_s)
         pause_s, seen = every_s, checkpoints.seals
         known: object = None
         idle_from_s = 0.0
         while not job.lifecycle.stopped.wait(max(pause_s, _LEAST_PAUSE_S)):
-            every_s = seal_s(job.shards, job.plan.serve.sync_interval_s)
+            every_s = seal_interval_s(job.shard_count, job.plan.serve.sync_interval_s)
             ago_s = job.clock.monotonic_s() - checkpoints.sealed_s
             if checkpoints.seals != seen and ago_s < every_s / 2:
                 pause_s, seen = every_s - ago_s, checkpoints.seals
                 continue
             began_s = job.clock.monotonic_s()
             if (state := (job.members.changes, job.leaders.routing_table.version)) != known:
-                known, idle_from_s = state, began_s + 2 * REST_BEATS * beat_s(job.fleet.workers)
+                known, idle_from_s = (
+                    state,
+                    began_s + 2 * REST_BEATS * heartbeat_s(job.fleet.workers),
+                )
             if began_s >= idle_from_s and ago_s < _IDLE_SEAL_S:
                 pause_s, seen = every_s, checkpoints.seals
                 continue
-            self._attempt(partial(checkpoints.seal, max(every_s, 1.0)))
+            self._try_task(partial(checkpoints.seal, max(every_s, 1.0)))
             # The interval includes the seal. If sealing is slow, training still gets half an interval to
             # itself.
             took_s = job.clock.monotonic_s() - began_s
             pause_s, seen = max(every_s - took_s, every_s / 2), checkpoints.seals
 
-    def commit(self) -> None:
+    def checkpoint_loop(self) -> None:
         """Commit checkpoints at the store's configured interval."""
         job, store = self._job, self._job.plan.store
         every_s = _RENEW_S if store is None else store.interval_s(job.plan.serve.sync_interval_s)
-        every_s = checkpoint_s(job.fleet.workers, every_s)
+        every_s = checkpoint_interval_s(job.fleet.workers, every_s)
         interval = IntervalTimer(every_s, job.clock.monotonic_s())
 
         def commit() -> None:
@@ -104,24 +107,24 @@ class Schedule:
             if interval.is_due(job.clock.monotonic_s()) and is_wanted():
                 self._checkpoints.commit(is_wanted=is_wanted)
 
-        self._repeat(min(every_s, _RENEW_S), commit)
+        self._run_periodically(min(every_s, _RENEW_S), commit)
 
-    def renew(self) -> None:
+    def lease_loop(self) -> None:
         """Renew the checkpoint store lock regularly, even while a checkpoint takes minutes."""
-        self._repeat(_RENEW_S, self._job.store.check)
+        self._run_periodically(_RENEW_S, self._job.store.renew_lease)
 
-    def _repeat(self, every_s: float, do: Callable[[], object]) -> None:
+    def _run_periodically(self, every_s: float, do: Callable[[], object]) -> None:
         job, reported, newest = self._job, None, self._job.store.newest
         while not job.lifecycle.stopped.wait(max(every_s, _LEAST_PAUSE_S)):
-            error = self._attempt(do)
-            if error is not None and fault_of(error) != reported:
+            error = self._try_task(do)
+            if error is not None and error_signature(error) != reported:
                 job.notify(f"{error}; training continues, and saving will be retried")
-                reported, newest = fault_of(error), job.store.newest
+                reported, newest = error_signature(error), job.store.newest
             elif error is None and job.store.newest is not newest:
                 # Only a checkpoint ends the fault, because most calls write nothing.
                 reported = None
 
-    def _attempt(self, do: Callable[[], object]) -> str | None:
+    def _try_task(self, do: Callable[[], object]) -> str | None:
         try:
             do()
         except NonFiniteWeightsError as error:

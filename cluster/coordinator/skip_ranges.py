@@ -7,13 +7,13 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
-from trilith.base.formatting import instant
+from trilith.base.formatting import format_timestamp
 from trilith.ingest.sources.passes import SourcePass, skips_in_pass
-from trilith.ingest.stream.offset_ranges import difference, union
+from trilith.ingest.stream.offset_ranges import difference, union_ranges
 from trilith.model.assembly.event_time import OffsetClock
-from trilith.ps.store.names import retired_in
-from trilith.ps.store.retired import expanded, with_retired
-from trilith.ps.stream import EVENT_TIME, title_of, titles_of
+from trilith.ps.store.names import retired_files
+from trilith.ps.store.retired import expand_retired, load_retired
+from trilith.ps.stream import EVENT_TIME, display_name, display_names
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _NAMES_SHOWN = 10
 
 
-def skips_from(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skips) -> Skips:
+def merge_skips(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skips) -> Skips:
     """Return the ranges to skip after a rollback: those stored in `target`, plus `skips`.
 
     Raises SpecError if `skips` names an unknown partition, or records that the checkpoint has trained on.
@@ -41,19 +41,19 @@ def skips_from(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skip
         *plan.source.partitions(),
         *(p for number in range(1, passes) for p in SourcePass(plan.source, number).partitions()),
     ]
-    target = replace(target, positions=with_retired(store.location, target.positions))
+    target = replace(target, positions=load_retired(store.location, target.positions))
     # The guard also skips records of files that have been deleted since.
-    read = with_retired(store.location, store.present().positions) if skips else {}
-    skips = union(
+    read = load_retired(store.location, store.require_newest().positions) if skips else {}
+    skips = union_ranges(
         *(
-            {name if name in read or name == EVENT_TIME else _partition(name, known): ranges}
+            {name if name in read or name == EVENT_TIME else _find_partition(name, known): ranges}
             for name, ranges in skips.items()
         )
     )
-    learned = _learned_of(target, skips, passes)
+    learned = _trained_ranges(target, skips, passes)
     if learned:
-        before = _newest_before(store, skips, passes)
-        parts = "; ".join(_in_words(target, partition, learned) for partition in learned)
+        before = _newest_clean_epoch(store, skips, passes)
+        parts = "; ".join(_describe_ranges(target, partition, learned) for partition in learned)
         advice = (
             "no retained checkpoint precedes those records"
             if before is None
@@ -63,7 +63,7 @@ def skips_from(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skip
             f"checkpoint {target.at.epoch} has already trained on records that you want to skip, so "
             f"they would stay in the model: {parts}; {advice}"
         )
-    return union(target.skips, skips)
+    return union_ranges(target.skips, skips)
 
 
 def skips_since(store: CheckpointStore, good: Manifest, present: Manifest) -> Skips:
@@ -72,66 +72,68 @@ def skips_since(store: CheckpointStore, good: Manifest, present: Manifest) -> Sk
     They start at the shard that is furthest, and include the ranges that `present` skips beyond that. Raises
     SpecError if `good` has trained on one of those ranges, because that would undo an operator's rollback.
     """
-    good = replace(good, positions=with_retired(store.location, good.positions))
-    if _learned_of(good, present.skips, passes=1):
+    good = replace(good, positions=load_retired(store.location, good.positions))
+    if _trained_ranges(good, present.skips, passes=1):
         raise SpecError(
             f"not rolling back to checkpoint {good.at.epoch}, which has trained on records that an "
             "operator's rollback removed; check the model, and then run ps-admin resume publishing"
         )
-    ends = with_retired(store.location, present.positions)
-    read = union({name: ((0, end),) for name, end in ends.items() if end}, present.skips)
+    ends = load_retired(store.location, present.positions)
+    read = union_ranges({name: ((0, end),) for name, end in ends.items() if end}, present.skips)
     names = [name for name in read if name in ends or name == EVENT_TIME]
     return difference(
         {name: read[name] for name in names},
-        {name: ((0, _position(good, name)),) for name in names},
+        {name: ((0, _max_position(good, name)),) for name in names},
     )
 
 
-def _partition(name: str, known: Sequence[str]) -> str:
+def _find_partition(name: str, known: Sequence[str]) -> str:
     """Resolve a partition or file name to a partition. Raises SpecError."""
     if name in known:
         return name
     of_file = [
         partition
-        for partition, title in titles_of(known).items()
-        if name in (title, title_of(partition))
+        for partition, title in display_names(known).items()
+        if name in (title, display_name(partition))
     ]
     if len(of_file) == 1:
         return of_file[0]
     raise SpecError(
         f"cannot skip records: the stream has {'several partitions' if of_file else 'no partition'} "
-        f"{name!r}; choose from {_listed(of_file or known)}"
+        f"{name!r}; choose from {_format_names(of_file or known)}"
     )
 
 
-def _learned_of(manifest: Manifest, skips: Skips, passes: int) -> Skips:
+def _trained_ranges(manifest: Manifest, skips: Skips, passes: int) -> Skips:
     """Return the parts of these ranges that any shard of the checkpoint trained on, in any pass."""
     behind = {
-        partition: tuple((begin, min(end, _position(manifest, partition))) for begin, end in ranges)
-        for partition, ranges in _in_all(skips, passes).items()
+        partition: tuple(
+            (begin, min(end, _max_position(manifest, partition))) for begin, end in ranges
+        )
+        for partition, ranges in _skips_in_all_passes(skips, passes).items()
     }
-    return difference(behind, _in_all(manifest.skips, passes))
+    return difference(behind, _skips_in_all_passes(manifest.skips, passes))
 
 
-def _newest_before(store: CheckpointStore, skips: Skips, passes: int) -> int | None:
+def _newest_clean_epoch(store: CheckpointStore, skips: Skips, passes: int) -> int | None:
     """Return the number of the newest checkpoint that trained on no record in `skips`, or None."""
-    with store.reading() as catalog:
-        manifests = catalog.survey().oldest_first()
+    with store.open_catalog() as catalog:
+        manifests = catalog.take_inventory().oldest_first()
 
     @cache
-    def retired(file: str) -> Positions:
-        return with_retired(store.location, {file: 0})
+    def read_retired_offsets(file: str) -> Positions:
+        return load_retired(store.location, {file: 0})
 
     for manifest in reversed(manifests):
         positions = manifest.positions
-        for file in retired_in(positions):
-            positions = expanded(positions, retired(file))
-        if not _learned_of(replace(manifest, positions=positions), skips, passes):
+        for file in retired_files(positions):
+            positions = expand_retired(positions, read_retired_offsets(file))
+        if not _trained_ranges(replace(manifest, positions=positions), skips, passes):
             return manifest.at.epoch
     return None
 
 
-def _position(manifest: Manifest, partition: str) -> int:
+def _max_position(manifest: Manifest, partition: str) -> int:
     if partition == EVENT_TIME:
         return manifest.event_ts_us + 1
     return max(
@@ -140,21 +142,21 @@ def _position(manifest: Manifest, partition: str) -> int:
     )
 
 
-def _in_all(skips: Skips, passes: int) -> Skips:
-    return union(*(skips_in_pass(skips, number) for number in range(passes)))
+def _skips_in_all_passes(skips: Skips, passes: int) -> Skips:
+    return union_ranges(*(skips_in_pass(skips, number) for number in range(passes)))
 
 
-def _in_words(manifest: Manifest, partition: str, learned: Skips) -> str:
+def _describe_ranges(manifest: Manifest, partition: str, learned: Skips) -> str:
     if partition == EVENT_TIME:
-        return f"it has reached the event time {instant(manifest.event_ts_us)} UTC"
+        return f"it has reached the event time {format_timestamp(manifest.event_ts_us)} UTC"
     ranges = ", ".join(f"{begin:,} to {end:,}" for begin, end in learned[partition])
     return (
-        f"{ranges} of {title_of(partition)}, where the checkpoint is at "
-        f"{_position(manifest, partition):,}"
+        f"{ranges} of {display_name(partition)}, where the checkpoint is at "
+        f"{_max_position(manifest, partition):,}"
     )
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     more = len(names) - _NAMES_SHOWN
     shown = ", ".join(names[:_NAMES_SHOWN])
     return f"{shown} and {more} more" if more > 0 else shown

@@ -25,14 +25,14 @@ class Standbys:
 
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
-        self._changing = threading.Lock()
-        self._reported: dict[str, _Reported] = {}
+        self._lock = threading.Lock()
+        self._assigned_leaders: dict[str, _Reported] = {}
         self._in_flight: set[str] = set()
 
-    def review(self, seen: Mapping[str, ShardServerStatus]) -> None:
+    def reconcile(self, seen: Mapping[str, ShardServerStatus]) -> None:
         """Tell each standby to follow its shard's current leader. Does not block."""
         job = self._job
-        for shard, led in job.leaders.all().items():
+        for shard, led in job.leaders.by_shard().items():
             for instance in job.fleet.instances(shard):
                 status = seen.get(instance.name)
                 if (
@@ -42,35 +42,38 @@ class Standbys:
                 ):
                     continue
                 reported = (status.process, led.leader.address, led.leader.generation)
-                with self._changing:
+                with self._lock:
                     is_known = (
-                        self._reported.get(instance.name) == reported and status.role == "following"
+                        self._assigned_leaders.get(instance.name) == reported
+                        and status.role == "following"
                     )
                     if is_known or instance.name in self._in_flight:
                         continue
                     self._in_flight.add(instance.name)
                 job.fanout.submit(
-                    lambda shard=shard, instance=instance, led=led, reported=reported: self._report(  # type: ignore[misc]
-                        shard, instance, led, reported
+                    lambda shard=shard, instance=instance, led=led, reported=reported: (
+                        self._send_follow(  # type: ignore[misc]
+                            shard, instance, led, reported
+                        )
                     )
                 )
 
-    def _report(
+    def _send_follow(
         self, shard: int, instance: ShardInstance, led: ShardLeader, reported: _Reported
     ) -> None:
         job = self._job
         try:
             # This instance may have become the leader in the meantime.
-            if shard < job.shards and job.leaders.of(shard) is led:
-                way = job.store.latest()
+            if shard < job.shard_count and job.leaders.leader_of(shard) is led:
+                way = job.store.latest_manifest()
                 manifest = None if way is None else without_worker_state(way)
                 spec, address = job.layout.specs[shard], led.leader.address
-                instance.port.follow(job.term, spec, job.shards, manifest, address)
-                with self._changing:
-                    self._reported[instance.name] = reported
+                instance.port.follow(job.term, spec, job.shard_count, manifest, address)
+                with self._lock:
+                    self._assigned_leaders[instance.name] = reported
         except PsError as error:
             # The next review retries.
             job.lifecycle.stop_if_replaced(error)
         finally:
-            with self._changing:
+            with self._lock:
                 self._in_flight.discard(instance.name)

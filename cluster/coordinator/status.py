@@ -10,7 +10,7 @@ from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.reports import JobStatus
-from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
+from trilith.cluster.coordinator.stream_state import restore_metrics, summarize_metrics
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -36,16 +36,18 @@ def job_status(
     job = coordinator.job
     shards = shard_statuses(coordinator)
     stream = (
-        job.members.merged() if job.lifecycle.stopped.is_set() else job.members.recently_merged()
+        job.members.merged_state()
+        if job.lifecycle.stopped.is_set()
+        else job.members.cached_merged_state()
     )
-    metrics = metrics_of(stream, job.plan.train.metrics)
+    metrics = restore_metrics(stream, job.plan.train.metrics)
     reports = live_worker_heartbeats(job)
-    state = doing or state_of(coordinator, paused)
+    state = doing or training_state(coordinator, paused)
     is_learning = doing is None and "training" not in paused and not job.lifecycle.stopped.is_set()
     return JobStatus(
         job=job.plan.name,
         model=job.layout.specs[0].model,
-        version=_version(),
+        version=_trilith_version(),
         pid=os.getpid(),
         host=socket.gethostname(),
         started_us=started_us,
@@ -60,7 +62,7 @@ def job_status(
             [*(shard.event_ts_us for shard in shards), *(report.event_ts_us for report in reports)],
             default=0,
         ),
-        metrics=summary_of(metrics),
+        metrics=summarize_metrics(metrics),
         quarantined={} if stream is None else dict(stream.quarantine.reasons),
         skips=job.ownership.skips,
         shards=shards,
@@ -68,7 +70,7 @@ def job_status(
         store=job.store.status(),
         guard=guard,
         models=models,
-        operations=coordinator.operations.listed(),
+        operations=coordinator.operations.list_running(),
         active_workers=job.ownership.active.workers,
         idle_workers_reason=job.ownership.active.reason,
     )
@@ -77,22 +79,22 @@ def job_status(
 def unusable_processes(job: CoordinatorContext) -> dict[str, str]:
     """Return the reason for each unusable process: it is down, runs different code, or sends no heartbeats."""
     fleet = job.fleet
-    found = dict(fleet.absent())
+    found = dict(fleet.down_reasons())
     places = {
         instance.name: instance.name
-        for shard in range(job.shards)
+        for shard in range(job.shard_count)
         for instance in fleet.instances(shard)
     }
     places |= {f"worker-{number}": f"worker {number}" for number in range(fleet.workers)}
     places |= {f"replica-{number}": f"replica {number}" for number in range(fleet.replicas)}
     for name, place in places.items():
-        rejection = job.compatibility.rejection(place)
+        rejection = job.compatibility.rejection_reason(place)
         if rejection is not None:
             found.setdefault(
                 name, f"it runs {rejection.found} on {rejection.node}, which is not the job's code"
             )
     if not job.lifecycle.stopped.is_set():  # heartbeats end when the job stops
-        for name, why in job.members.silent().items():
+        for name, why in job.members.silent_processes().items():
             found.setdefault(name, why)
     return found
 
@@ -102,22 +104,24 @@ def standby_faults(coordinator: Coordinator) -> dict[int, str]:
     job, seen = coordinator.job, coordinator.supervisor.seen
     return {
         shard: status.last_error
-        for shard in range(job.shards)
+        for shard in range(job.shard_count)
         for instance in job.fleet.instances(shard)
         if (status := seen.get(instance.name)) is not None and status.last_error
     }
 
 
 def live_worker_heartbeats(job: CoordinatorContext) -> list[WorkerHeartbeat]:
-    live = job.ownership.live()
-    return [heartbeat for worker, heartbeat in job.members.workers().items() if worker in live]
+    live = job.ownership.live_workers()
+    return [
+        heartbeat for worker, heartbeat in job.members.worker_heartbeats().items() if worker in live
+    ]
 
 
 def replica_heartbeats(job: CoordinatorContext) -> list[ReplicaHeartbeat]:
     """Return each replica's latest heartbeat, with unusable replicas marked as not ready."""
     absent = unusable_processes(job)
     found = []
-    for replica in job.members.replicas():
+    for replica in job.members.replica_heartbeats():
         why = absent.get(f"replica-{replica.replica}")
         status = replica.status
         if why is not None:
@@ -130,7 +134,7 @@ def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
     """Return each shard's latest status, including the model version of its most up-to-date standby."""
     job, seen = coordinator.job, coordinator.supervisor.seen
     found = []
-    for shard, led in sorted(job.leaders.all().items()):
+    for shard, led in sorted(job.leaders.by_shard().items()):
         status = seen.get(led.instance.name)
         if status is None or status.status is None or status.process != led.process:
             continue
@@ -144,10 +148,10 @@ def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
     return found
 
 
-def state_of(coordinator: Coordinator, paused: Sequence[Pausable]) -> str:
+def training_state(coordinator: Coordinator, paused: Sequence[Pausable]) -> str:
     """Return the job's training state, given what an operator has paused."""
     job = coordinator.job
-    if coordinator.failure is not None or job.lifecycle.replaced is not None:
+    if coordinator.failed_heartbeat is not None or job.lifecycle.replaced is not None:
         return "failed"
     if job.lifecycle.stopped.is_set():
         return "finished" if coordinator.is_finished else "stopped"
@@ -155,13 +159,13 @@ def state_of(coordinator: Coordinator, paused: Sequence[Pausable]) -> str:
         return "paused"
     if coordinator.is_finished:
         return "finished"
-    if not job.leaders.is_whole:
+    if not job.leaders.has_all_leaders:
         return "failing over" if coordinator.leadership.sources else "starting"
     return "training"
 
 
 @cache
-def _version() -> str:
+def _trilith_version() -> str:
     try:
         return version("trilith") or "unknown"
     except PackageNotFoundError:  # from a checkout

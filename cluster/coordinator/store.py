@@ -25,21 +25,21 @@ class NoStore:
     newest: Manifest | None = None
 
     def __init__(self) -> None:
-        self._drawing = threading.Lock()
+        self._lock = threading.Lock()
         self.generation = 1
 
-    def draw(self) -> int:
-        with self._drawing:
+    def next_generation(self) -> int:
+        with self._lock:
             self.generation += 1
             return self.generation
 
-    def check(self) -> None:
+    def renew_lease(self) -> None:
         """Do nothing, because no other coordinator can take over."""
 
-    def announce(self, admin: str) -> None:
+    def publish_admin_address(self, admin: str) -> None:
         """Do nothing, because there is no store to publish the address in."""
 
-    def begin(
+    def start_writer(
         self,
         specs: Sequence[ShardSpec],
         chains: Sequence[ShardChain],
@@ -47,23 +47,23 @@ class NoStore:
     ) -> None:
         pass
 
-    def latest(self) -> Manifest | None:
+    def latest_manifest(self) -> Manifest | None:
         return None
 
-    def saved(self, shard: int) -> Cursor:
+    def saved_cursor(self, shard: int) -> Cursor:
         del shard
         return Cursor(0, 0)
 
     def status(self) -> StoreStatus | None:
         return None
 
-    def checkpoints(self, requested: str) -> CheckpointStore:
+    def require_store(self, requested: str) -> CheckpointStore:
         raise NoStoreError(requested)
 
-    def serving(self) -> ServingRecord:
+    def read_serving_record(self) -> ServingRecord:
         return ServingRecord()
 
-    def keep_serving(self, record: ServingRecord) -> None:
+    def save_serving_record(self, record: ServingRecord) -> None:
         del record
         raise NoStoreError("serving several models")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ingest.sources.passes import name_in_source
+from trilith.ingest.sources.passes import strip_pass_suffix
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.heads import new_metrics
 
@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 
 def uneven_partitions(manifest: Manifest) -> frozenset[str]:
     """Return the partitions for which a checkpoint's shards are at different stream offsets."""
-    return uneven_in([chain.positions for chain in manifest.shards])
+    return partitions_that_differ([chain.positions for chain in manifest.shards])
 
 
-def uneven_in(reached: Sequence[Positions]) -> frozenset[str]:
+def partitions_that_differ(reached: Sequence[Positions]) -> frozenset[str]:
     """Return the partitions in which these shards' offsets differ. A missing offset is 0."""
     differing = (item for other in reached[1:] for item in reached[0].items() ^ other.items())
-    return frozenset(name_in_source(name) for name, offset in differing if offset)
+    return frozenset(strip_pass_suffix(name) for name, offset in differing if offset)
 
 
-def reset_metrics_notes(state: WorkerState | None, spec: MetricsSpec) -> list[str]:
+def describe_metric_resets(state: WorkerState | None, spec: MetricsSpec) -> list[str]:
     """Describe the metrics that are reset when a job resumes from this state."""
     if state is None:
         return ["all metrics, because the saved worker state is lost"]
@@ -39,7 +39,7 @@ def reset_metrics_notes(state: WorkerState | None, spec: MetricsSpec) -> list[st
         return [f"all metrics ({error})"]
 
 
-def metrics_of(state: WorkerState | None, spec: MetricsSpec) -> ProgressiveMetrics:
+def restore_metrics(state: WorkerState | None, spec: MetricsSpec) -> ProgressiveMetrics:
     """Return the progressive validation metrics in a worker state, or empty metrics if it is unusable."""
     metrics = new_metrics(spec)
     if state is not None:
@@ -50,20 +50,20 @@ def metrics_of(state: WorkerState | None, spec: MetricsSpec) -> ProgressiveMetri
     return metrics
 
 
-def summary_of(metrics: ProgressiveMetrics) -> dict[str, float | None]:
+def summarize_metrics(metrics: ProgressiveMetrics) -> dict[str, float | None]:
     """Return the metrics in total and for the last closed window. Unknown values are None.
 
     Ranking metrics, top-k metrics and their baselines are included if they are measured.
     """
     return {
         **({} if metrics.earnings is None else metrics.earnings.metrics()),
-        **(_of_labels(metrics) if metrics.spec.has_labels else {}),
-        **_of_retrieval(metrics),
+        **(_label_summary(metrics) if metrics.spec.has_labels else {}),
+        **_retrieval_summary(metrics),
         **({"served_share": metrics.served_share} if metrics.served else {}),
     }
 
 
-def _of_retrieval(metrics: ProgressiveMetrics) -> dict[str, float | None]:
+def _retrieval_summary(metrics: ProgressiveMetrics) -> dict[str, float | None]:
     if metrics.retrieval is None:
         return {}
     total, recent = metrics.retrieval.total(), metrics.retrieval.recent().metrics(coverage=False)
@@ -74,9 +74,9 @@ def _of_retrieval(metrics: ProgressiveMetrics) -> dict[str, float | None]:
     }
 
 
-def _of_labels(metrics: ProgressiveMetrics) -> dict[str, float | None]:
+def _label_summary(metrics: ProgressiveMetrics) -> dict[str, float | None]:
     total, ranking = metrics.totals(), metrics.ranking()
-    latest, plain = metrics.latest_window(), metrics.plain_order()
+    latest, plain = metrics.latest_window(), metrics.popular_baseline()
     window = None if latest is None else latest.metrics
     if total.errors is not None:
         errors = None if window is None else window.errors

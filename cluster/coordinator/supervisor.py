@@ -6,19 +6,19 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import PsError, fault_of
-from trilith.base.units import Routine
+from trilith.base.errors import PsError, error_signature
+from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.leaders import live_processes
 from trilith.cluster.coordinator.memory import MemoryForecast
-from trilith.cluster.coordinator.pace import poll_s
-from trilith.cluster.coordinator.stream_state import uneven_in
+from trilith.cluster.coordinator.pace import shard_poll_interval_s
+from trilith.cluster.coordinator.stream_state import partitions_that_differ
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.leaders import ShardLeader
-    from trilith.cluster.coordinator.leadership import Leadership
+    from trilith.cluster.coordinator.leadership import LeaderElector
     from trilith.cluster.coordinator.standbys import Standbys
     from trilith.ps.server.port import ShardServerStatus
 
@@ -37,22 +37,24 @@ _REPORTED_WITHIN_S = 10.0
 class Supervisor:
     """The supervisor of a job's processes. `seen` has the latest status of each shard instance."""
 
-    def __init__(self, job: CoordinatorContext, leadership: Leadership, standbys: Standbys) -> None:
+    def __init__(
+        self, job: CoordinatorContext, leadership: LeaderElector, standbys: Standbys
+    ) -> None:
         self._job = job
         self._leadership = leadership
         self._standbys = standbys
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         self._suspects: set[int] = set()
         self._retire_by_s: float | None = None
-        self._stepped = threading.Event()
+        self._step_done = threading.Event()
         # When the next poll of a job with many shards is due, unless the routing table changes from this version.
         self._poll_due: tuple[float, tuple[int, int] | None] = (0.0, None)
         self.memory = MemoryForecast(job.notify)
         self.seen: dict[str, ShardServerStatus] = {}
 
-    def suspect(self, shards: Iterable[int]) -> None:
+    def report_unresponsive(self, shards: Iterable[int]) -> None:
         """Report that the leaders of these shards do not respond."""
-        with self._changing:
+        with self._lock:
             self._suspects.update(shards)
         self._job.lifecycle.woken.set()
 
@@ -60,34 +62,36 @@ class Supervisor:
         """Schedule the shard instances left over from resharding to stop once no replica needs them."""
         self._retire_by_s = self._job.clock.monotonic_s() + _RETIRE_S
 
-    def keep(self) -> None:
+    def cancel_retirement(self) -> None:
         """Cancel the pending shutdown of unused shard instances, so that resharding can add new ones."""
         self._retire_by_s = None
 
     def run(self) -> None:
         """Run the supervision loop until the coordinator stops."""
-        self._repeat(self.step, self._job.lifecycle.woken)
-        self._stepped.set()  # wakes deal() so that it exits too
+        self._run_periodically(self.step, self._job.lifecycle.woken)
+        self._step_done.set()  # wakes run_assignment_loop() so that it exits too
 
-    def deal(self, must_wait: Callable[[set[str]], bool]) -> None:
+    def run_assignment_loop(self, must_wait: Callable[[set[str]], bool]) -> None:
         """Run the loop that assigns partitions to workers.
 
         It has its own thread, so that a slow source or store does not delay the replacement of leaders.
         """
 
-        def review() -> None:
+        def review_ownership() -> None:
             job, before = self._job, self._job.ownership.active
-            if job.ownership.review(must_wait):
-                job.fleet.nudge()
+            if job.ownership.rebalance(must_wait):
+                job.fleet.request_heartbeat()
             (active, reason), workers = job.ownership.active, job.fleet.workers
             if workers > 1 and active != before.workers and (reason or before.reason):
                 job.notify(
-                    Routine(f"active workers: {active} of {workers}{reason and f' ({reason})'}")
+                    RoutineMessage(
+                        f"active workers: {active} of {workers}{reason and f' ({reason})'}"
+                    )
                 )
 
-        self._repeat(review, self._stepped)
+        self._run_periodically(review_ownership, self._step_done)
 
-    def _repeat(self, do: Callable[[], None], woken: threading.Event) -> None:
+    def _run_periodically(self, do: Callable[[], None], woken: threading.Event) -> None:
         """Call `do` whenever `woken` is set, and every POLL_S. A failure is logged once and retried."""
         job, reported = self._job, None
         while not job.lifecycle.stopped.is_set():
@@ -102,50 +106,50 @@ class Supervisor:
                 fault = None if job.lifecycle.stop_if_replaced(error) else str(error)
             except Exception as error:  # noqa: BLE001  # reported and retried
                 fault = f"supervision: {type(error).__name__}: {error}"
-            if fault is not None and fault_of(fault) != reported:
+            if fault is not None and error_signature(fault) != reported:
                 job.notify(fault)
-            reported = fault and fault_of(fault)
+            reported = fault and error_signature(fault)
 
-    def watch(self) -> None:
+    def run_watch_loop(self) -> None:
         """Run the loop that triggers supervision and leader election whenever a process starts or exits."""
         job = self._job
         while not job.lifecycle.stopped.is_set():
             if job.fleet.wait_for_change(POLL_S):
                 job.lifecycle.woken.set()
-                self._leadership.look_again()
+                self._leadership.retry_elections()
 
     def step(self) -> None:
         """Check shard leaders, standbys, stream partitions and surplus processes. Raises FencedError."""
         if not self._leadership.is_suspended:
             self._review_leaders()
         if self._is_poll_due():
-            self.look()
+            self.poll_shards()
         if not self._leadership.is_suspended:
-            self._standbys.review(self.seen)
-        self._stepped.set()
-        self._review_retiring()
+            self._standbys.reconcile(self.seen)
+        self._step_done.set()
+        self._review_retiring_shards()
 
     def _is_poll_due(self) -> bool:
         job, (due_s, version) = self._job, self._poll_due
         now_s, now_version = job.clock.monotonic_s(), job.leaders.routing_table.version
         if now_s < due_s and now_version == version:
             return False
-        self._poll_due = now_s + poll_s(job.shards), now_version
+        self._poll_due = now_s + shard_poll_interval_s(job.shard_count), now_version
         return True
 
-    def look(self) -> None:
+    def poll_shards(self) -> None:
         """Poll every shard process for its status."""
         job = self._job
         there = live_processes(
-            instance for shard in range(job.shards) for instance in job.fleet.instances(shard)
+            instance for shard in range(job.shard_count) for instance in job.fleet.instances(shard)
         )
-        said = job.fanout.each(
+        said = job.fanout.call_all(
             "glance", there, lambda _, process: process.instance.port.hello(), _POLL_S
         )
         fit = {
             name: status
             for name, status in said.results.items()
-            if self._leadership.admits(there[name].instance, status)
+            if self._leadership.is_compatible(there[name].instance, status)
         }
         for name, status in fit.items():
             job.record(status)
@@ -161,41 +165,41 @@ class Supervisor:
         """Have workers read a deleted partition again if a replaced leader has lost some of its records."""
         reached = [
             status.positions
-            for led in self._job.leaders.all().values()
+            for led in self._job.leaders.by_shard().values()
             if (status := said.get(led.instance.name)) is not None
             # During a rollback or resharding, some leaders already have another generation.
             and (status.cursor and status.cursor.generation) == led.leader.generation
         ]
-        if len(reached) == self._job.shards:
-            self._job.ownership.record_uneven(uneven_in(reached))
+        if len(reached) == self._job.shard_count:
+            self._job.ownership.record_uneven(partitions_that_differ(reached))
 
     def _review_leaders(self) -> None:
         job = self._job
-        with self._changing:
+        with self._lock:
             suspects, self._suspects = self._suspects, set()
         suspected: dict[int, ShardLeader] = {}
-        for shard in range(job.shards):
-            led = job.leaders.of(shard)
-            if self._leadership.is_at(shard):
+        for shard in range(job.shard_count):
+            led = job.leaders.leader_of(shard)
+            if self._leadership.is_electing(shard):
                 continue
             if led is None:
-                self._leadership.ensure(shard)
+                self._leadership.ensure_leader(shard)
             elif not led.is_up:
                 job.notify(f"shard {shard}: its leader {led.instance.name} is gone")
-                self._leadership.ensure(shard)
+                self._leadership.ensure_leader(shard)
             elif shard in suspects:
                 suspected[shard] = led
-        for shard in self._silent(suspected):
+        for shard in self._find_failed_leaders(suspected):
             led = suspected[shard]
             job.notify(f"shard {shard}: its leader {led.instance.name} does not respond")
-            self._leadership.ensure(shard, avoid=led.process)
+            self._leadership.ensure_leader(shard, avoid=led.process)
 
-    def _silent(self, suspected: Mapping[int, ShardLeader]) -> list[int]:
+    def _find_failed_leaders(self, suspected: Mapping[int, ShardLeader]) -> list[int]:
         """Return the shards in `suspected` whose leader does not respond or contradicts the routing table."""
         if not suspected:
             return []
         has_standbys = all(len(self._job.fleet.instances(shard)) > 1 for shard in suspected)
-        said = self._job.fanout.each(
+        said = self._job.fanout.call_all(
             "confirm that it leads",
             suspected,
             lambda _, leader: leader.instance.port.hello(),
@@ -206,16 +210,16 @@ class Supervisor:
             for shard, led in suspected.items()
             if (status := said.results.get(shard)) is None
             or (status.process, status.role) != (led.process, "leading")
-            or (status.shard, status.shards) != (shard, self._job.shards)
+            or (status.shard, status.shards) != (shard, self._job.shard_count)
             or (status.cursor and status.cursor.generation) != led.leader.generation
         ]
 
-    def _review_retiring(self) -> None:
+    def _review_retiring_shards(self) -> None:
         by_s, job = self._retire_by_s, self._job
         if by_s is None:
             return
-        replicas = job.members.replicas(_REPORTED_WITHIN_S)
-        changed_over = sum(replica.shards == job.shards for replica in replicas)
+        replicas = job.members.replica_heartbeats(_REPORTED_WITHIN_S)
+        changed_over = sum(replica.shards == job.shard_count for replica in replicas)
         if changed_over >= job.fleet.replicas or job.clock.monotonic_s() > by_s:
             self._retire_by_s = None
-            job.fleet.retire(job.shards)
+            job.fleet.retire(job.shard_count)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
-from trilith.base.redaction import printable_url
+from trilith.base.redaction import redact_url
 from trilith.cluster.coordinator.reports import Trainer
 from trilith.ps.store.lease_record import newest_lease
 from trilith.ps.store.opening import open_location
@@ -47,19 +47,19 @@ class TrainerLeaseMonitor:
         self._location = location
         self._clock = clock
         self._newest: LeaseRecord | None = None
-        self._heard_s = 0.0
+        self._last_renewal_s = 0.0
         self._every_s: float | None = None
 
-    def look(self) -> Trainer:
+    def poll(self) -> Trainer:
         """Return the job's current state. Raises StoreUnavailableError."""
         _, record = newest_lease(self._location)
-        url = printable_url(self._location.url)
+        url = redact_url(self._location.url)
         if record is None:
             return Trainer(self._job, url, "unknown")
         if record != self._newest:
-            self._record(record)
-        silent_s = self._clock.monotonic_s() - self._heard_s
-        state = self._state(record, silent_s)
+            self._observe_lease(record)
+        silent_s = self._clock.monotonic_s() - self._last_renewal_s
+        state = self._trainer_state(record, silent_s)
         return Trainer(
             job=self._job,
             store=url,
@@ -70,25 +70,25 @@ class TrainerLeaseMonitor:
             ended_us=record.renewed_us if state == "ended" else None,
         )
 
-    def _record(self, record: LeaseRecord) -> None:
+    def _observe_lease(self, record: LeaseRecord) -> None:
         before, self._newest = self._newest, record
-        self._heard_s = self._clock.monotonic_s()
+        self._last_renewal_s = self._clock.monotonic_s()
         if before is None:
             if record.holder.is_on_this_kernel():
-                self._heard_s -= max(0.0, (self._clock.now_us() - record.renewed_us) / 1e6)
+                self._last_renewal_s -= max(0.0, (self._clock.now_us() - record.renewed_us) / 1e6)
         elif before.holder.nonce != record.holder.nonce:
             self._every_s = None
         else:
             every_s = (record.renewed_us - before.renewed_us) / 1e6  # both on the holder's clock
             self._every_s = every_s if every_s >= _LEAST_S else self._every_s
 
-    def _state(self, record: LeaseRecord, silent_s: float) -> TrainerState:
+    def _trainer_state(self, record: LeaseRecord, silent_s: float) -> TrainerState:
         lease_s = record.lease_us / 1e6
         is_running = record.holder.is_running()
         if record.released:
             return "ended"
         if is_running is False:
-            is_replaced = record.holder.is_replaced and silent_s < REPLACED_WITHIN_S
+            is_replaced = record.holder.is_replaced_on_failure and silent_s < REPLACED_WITHIN_S
             return "replacing" if is_replaced else "vanished"
         if silent_s > lease_s and is_running is None:
             return "vanished"
@@ -97,50 +97,50 @@ class TrainerLeaseMonitor:
         return "silent" if silent_s > 2 * every_s + _LATE_S else "alive"
 
 
-class Trainers:
+class TrainerMonitors:
     """Monitors whether the jobs that train the served models are alive, with one thread per job. Thread-safe."""
 
     def __init__(self, clock: Clock, stopped: threading.Event) -> None:
         self._clock = clock
         self._stopped = stopped
-        self._changing = threading.Lock()
-        self._watches: dict[tuple[str, int], _Watch] = {}
+        self._lock = threading.Lock()
+        self._watches: dict[tuple[str, int], _MonitorThread] = {}
 
-    def follow(self, models: Iterable[FollowedModel]) -> None:
+    def monitor(self, models: Iterable[FollowedModel]) -> None:
         """Start monitoring the training jobs of these models, and stop monitoring all others."""
         wanted = {(model.name, model.added): model for model in models}
-        with self._changing:
+        with self._lock:
             for key in self._watches.keys() - wanted.keys():
                 self._watches.pop(key).is_wanted = False
             for key in wanted.keys() - self._watches.keys():
-                watch = self._watches[key] = _Watch(wanted[key], self._clock)
+                watch = self._watches[key] = _MonitorThread(wanted[key], self._clock)
                 threading.Thread(
                     target=watch.run, args=(self._stopped.wait,), name="trainer", daemon=True
                 ).start()
 
-    def of(self, name: str) -> Trainer | None:
+    def trainer_of(self, name: str) -> Trainer | None:
         """Return the state of the job that trains a model, or None if it has not been checked yet."""
-        with self._changing:
+        with self._lock:
             found = [watch for (known, _), watch in self._watches.items() if known == name]
-        return found[0].now() if found else None
+        return found[0].current_status() if found else None
 
 
-class _Watch:
+class _MonitorThread:
     """The monitor thread of one job. It exits when `is_wanted` becomes False."""
 
     def __init__(self, model: FollowedModel, clock: Clock) -> None:
         self.is_wanted = True
         self._model = model
         self._clock = clock
-        self._said: Trainer | None = None
-        self._said_s = clock.monotonic_s()
+        self._last_status: Trainer | None = None
+        self._last_status_s = clock.monotonic_s()
 
-    def now(self) -> Trainer | None:
+    def current_status(self) -> Trainer | None:
         """Return the training job's last polled status, with the state "unknown" if the poll is too old."""
-        said, ago_s = self._said, self._clock.monotonic_s() - self._said_s
+        said, ago_s = self._last_status, self._clock.monotonic_s() - self._last_status_s
         if ago_s <= _UNANSWERED_S:
             return said
-        said = said or Trainer(self._model.name, printable_url(self._model.store), "unknown")
+        said = said or Trainer(self._model.name, redact_url(self._model.store), "unknown")
         return replace(said, state="unknown")
 
     def run(self, wait: Callable[[float], bool]) -> None:
@@ -150,8 +150,8 @@ class _Watch:
                 if signs is None:
                     location = open_location(self._model.store)
                     signs = TrainerLeaseMonitor(self._model.name, location, self._clock)
-                self._said, self._said_s = signs.look(), self._clock.monotonic_s()
+                self._last_status, self._last_status_s = signs.poll(), self._clock.monotonic_s()
             except PsError:
-                pass  # now() reports a lasting failure, and the replicas report its reason
+                pass  # current_status() reports a lasting failure, and the replicas report its reason
             if wait(_POLL_S):
                 return

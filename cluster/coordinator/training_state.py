@@ -21,7 +21,7 @@ class TrainingState:
 
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
-        self._began_s, self._before = job.clock.monotonic_s(), self._counts()
+        self._began_s, self._initial_counts = job.clock.monotonic_s(), self._example_counts()
 
     @property
     def is_finished(self) -> bool:
@@ -32,22 +32,26 @@ class TrainingState:
     def finished_version(self) -> tuple[int, int] | None:
         """The routing table version at which training reached the end of the stream, or None if it has not."""
         routing = self._job.leaders.routing_table
-        has_ended = not self._job.ownership.is_in_history and self._has_read_into(routing)
+        has_ended = not self._job.ownership.is_in_history and self._has_finished_under(routing)
         return routing.version if has_ended else None
 
     @property
     def has_read_all(self) -> bool:
         """Whether the workers have read every partition to its end and pushed it to the current shards."""
-        return self._has_read_into(self._job.leaders.routing_table)
+        return self._has_finished_under(self._job.leaders.routing_table)
 
-    def _has_read_into(self, routing: RoutingTable) -> bool:
+    def _has_finished_under(self, routing: RoutingTable) -> bool:
         job = self._job
-        owned, live = job.ownership.owned(), job.ownership.live()
-        if not routing.is_whole or job.ownership.returned or not (owned or job.ownership.is_empty):
+        owned, live = job.ownership.partition_owners(), job.ownership.live_workers()
+        if (
+            not routing.has_all_leaders
+            or job.ownership.returned
+            or not (owned or job.ownership.is_empty)
+        ):
             return False
         for worker in set(owned.values()):
-            heartbeat = job.members.worker(worker)
-            given = job.ownership.of(worker, live.get(worker, ""))
+            heartbeat = job.members.last_heartbeat(worker)
+            given = job.ownership.assignment_for(worker, live.get(worker, ""))
             if (
                 heartbeat is None
                 or given is None
@@ -58,11 +62,11 @@ class TrainingState:
         return True
 
     @property
-    def failure(self) -> WorkerHeartbeat | None:
+    def failed_heartbeat(self) -> WorkerHeartbeat | None:
         """The heartbeat of a worker that failed on its currently assigned partitions, or None."""
         job = self._job
-        for worker, heartbeat in job.members.workers().items():
-            given = job.ownership.of(worker, heartbeat.process)
+        for worker, heartbeat in job.members.worker_heartbeats().items():
+            given = job.ownership.assignment_for(worker, heartbeat.process)
             own = None if given is None else given.generation
             if heartbeat.phase == "failed" and heartbeat.generation == own:
                 return heartbeat
@@ -71,7 +75,7 @@ class TrainingState:
     @property
     def has_unusable_data(self) -> bool:
         """Whether training has ended because too many records were invalid."""
-        failure = self.failure
+        failure = self.failed_heartbeat
         return failure is not None and isinstance(failure.error, UnusableDataError)
 
     def is_worth_saving(self) -> bool:
@@ -83,10 +87,10 @@ class TrainingState:
         is_young = self._job.clock.monotonic_s() - self._began_s < _DOUBT_S
         if self.has_unusable_data or max_unusable is None or not is_young:
             return not self.has_unusable_data
-        learned, unusable = map(operator.sub, self._counts(), self._before)
+        learned, unusable = map(operator.sub, self._example_counts(), self._initial_counts)
         return bool(unusable <= max_unusable * (learned + unusable))
 
-    def _counts(self) -> tuple[int, int]:
+    def _example_counts(self) -> tuple[int, int]:
         states = self._job.members.states()
         return sum(state.examples for state in states), sum(
             state.quarantine.records for state in states

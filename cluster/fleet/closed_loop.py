@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
 from trilith.ingest.errors import WorkerError
-from trilith.ingest.joiner.status import JoinWatch
+from trilith.ingest.joiner.status import JoinStallDetector
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,11 +49,11 @@ class ClosedLoop:
         self._stop = threading.Event()
         self._has_opened = threading.Event()
         self._server: EventsServer | None = None
-        self._watch = JoinWatch(clock)
+        self._watch = JoinStallDetector(clock)
         self._append_to_topic = None if plan.open_topic is None else plan.open_topic()
 
     @property
-    def joining(self) -> JoinStatus | None:
+    def join_status(self) -> JoinStatus | None:
         """The joiner's status, or None if the job has no joiner."""
         return None if self._plan.open_join is None else self._watch.state
 
@@ -70,15 +70,15 @@ class ClosedLoop:
         """
         plan = self._plan
         if plan.open_join is not None:
-            thread = threading.Thread(target=self._join, name="join", daemon=True)
+            thread = threading.Thread(target=self._run_joiner, name="join", daemon=True)
             thread.start()
             self._stack.callback(thread.join, _JOIN_S)
             self._has_opened.wait(_OPEN_S)
         if plan.events is not None:
             from trilith.ingest.events_service.relay import publish_address
-            from trilith.job.opening.events import open_events
+            from trilith.job.opening.events import create_events_server
 
-            self._server = self._stack.enter_context(open_events(plan.events, self._clock))
+            self._server = self._stack.enter_context(create_events_server(plan.events, self._clock))
             publish_address(plan.events, self._server.address)
 
     def append_impressions(self, records: pa.RecordBatch) -> None:
@@ -94,27 +94,29 @@ class ClosedLoop:
         self._stop.set()
         self._stack.close()
 
-    def _record(self, process: JoinerProcess) -> None:
-        self._watch.record(process.counts, process.watermark_us, process.held_back_s)
+    def _record_progress(self, process: JoinerProcess) -> None:
+        self._watch.record(process.counts, process.watermark_us, process.watermark_delay_s)
 
-    def _join(self) -> None:
+    def _run_joiner(self) -> None:
         from trilith.ingest.joiner.process import JoinerProcess
 
         reported: set[str] = set()
         failed_s = float("-inf")
-        self._watch.begin(_BEYOND_IDLE_S)  # the disk may hang before anything is open
+        self._watch.mark_started(_BEYOND_IDLE_S)  # the disk may hang before anything is open
         while not self._stop.is_set() and self._plan.open_join is not None:
             try:
                 with self._plan.open_join() as plan:
                     self._has_opened.set()
                     with JoinerProcess(plan, self._clock) as process:
                         # While a partition is idle, the others wait for it.
-                        self._watch.begin(plan.idle_s + _BEYOND_IDLE_S)
-                        self._record(process)  # so that the first step's losses count as recent
-                        process.run(self._stop, partial(self._record, process))
+                        self._watch.mark_started(plan.idle_s + _BEYOND_IDLE_S)
+                        self._record_progress(
+                            process
+                        )  # so that the first step's losses count as recent
+                        process.run(self._stop, partial(self._record_progress, process))
             except (WorkerError, PsError) as error:
                 self._has_opened.set()
-                self._watch.fail(str(error))
+                self._watch.record_failure(str(error))
                 before_s, failed_s = failed_s, self._clock.monotonic_s()
                 if failed_s >= before_s + _QUIET_S:
                     reported.clear()

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal, get_args
 
-from trilith.base.rpc.listening import STARTING, HeldPort, PortUnavailableError
+from trilith.base.rpc.listening import STARTING, PortUnavailableError, ReservedPort
 from trilith.cluster.admin.errors import AdminStartError
 from trilith.serving.errors import ServerStartError
-from trilith.serving.server.port_claims import claim
+from trilith.serving.server.port_claims import claim_port_for_job
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -26,18 +26,20 @@ class JobPorts:
 
     def __init__(self, plan: Deployment, *services: Service) -> None:
         """Reserve the ports of the given services. Raises AdminStartError or ServerStartError."""
-        self._held: dict[Service, list[HeldPort]] = {service: [] for service in get_args(Service)}
+        self._held_ports: dict[Service, list[ReservedPort]] = {
+            service: [] for service in get_args(Service)
+        }
         waited_at = set(STARTING)
         taken: dict[int, str] = {}
         for service in services:
-            for key, host, port in _addresses(plan, service):
+            for key, host, port in _listen_addresses(plan, service):
                 kind = AdminStartError if service == "admin" else ServerStartError
                 try:
                     if (host, port) in waited_at:
                         # A second key with this address must be rejected.
                         waited_at.remove((host, port))
                     else:
-                        self._held[service].append(HeldPort(host, port))
+                        self._held_ports[service].append(ReservedPort(host, port))
                 except PortUnavailableError as error:
                     self.release()
                     also = f" or by {taken[port]} of this job" if port in taken else ""
@@ -47,12 +49,12 @@ class JobPorts:
 
     def release(self, *services: Service) -> None:
         """Release the ports of these services (default: all) so that their servers can bind to them."""
-        for service in services or self._held:
-            for port in self._held[service]:
+        for service in services or self._held_ports:
+            for port in self._held_ports[service]:
                 port.release()
 
 
-def _addresses(plan: Deployment, service: Service) -> Iterator[tuple[str, str, int]]:
+def _listen_addresses(plan: Deployment, service: Service) -> Iterator[tuple[str, str, int]]:
     """Yield the job-file key, host and port of each server of a service."""
     if service == "admin":
         if plan.admin is not None:
@@ -64,7 +66,7 @@ def _addresses(plan: Deployment, service: Service) -> Iterator[tuple[str, str, i
             host, _, port = plan.events.listen.rpartition(":")
             yield "events.listen", host, int(port)
     else:
-        for server in plan.serve.servers:
+        for server in plan.serve.replica_configs:
             yield from ((f"serve.{key}", *address) for key, address in server.ports.items())
 
 
@@ -76,9 +78,9 @@ def share_ports(plan: Deployment, claims: ExitStack) -> None:
     if plan.store is None or plan.serve.is_multiprocess:
         JobPorts(plan, "serve").release()  # these ports are not shared
         return
-    for key, host, port in _addresses(plan, "serve"):
+    for key, host, port in _listen_addresses(plan, "serve"):
         try:
             if port:
-                claim(plan.store.url, key, (host, port), claims)
+                claim_port_for_job(plan.store.url, key, (host, port), claims)
         except PortUnavailableError as error:
             raise ServerStartError(f"{error}; change {key}, {_ANY_PORT}") from error

@@ -9,10 +9,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.fingerprint import code_fingerprint
-from trilith.cluster.coordinator.pace import beat_s
+from trilith.cluster.coordinator.pace import heartbeat_s
 from trilith.engine.worker_settings import worker_settings
-from trilith.ingest.sources.staged import staged
-from trilith.ingest.stream.events import ReadFailures, live
+from trilith.ingest.sources.staged import as_staged_source
+from trilith.ingest.stream.events import ReadFailures, as_live
 from trilith.job.opening.stream import open_stream as stream_of_plan
 from trilith.job.recipe.delay import waiting_folder
 from trilith.worker.heartbeat_thread import WorkerIdentity
@@ -61,13 +61,13 @@ def make_worker(
     `on_batch` and `on_scored` observe batches (worker.ledger), and `open_stream` overrides the plan's stream.
     """
     unread, settings = ReadFailures(plan.source), worker_settings(plan)
-    is_finite = live(plan.source) is None or staged(plan.source) is not None
+    is_finite = as_live(plan.source) is None or as_staged_source(plan.source) is not None
     settings = replace(
         settings,
-        quarantine=_own_file(settings.quarantine, number, workers),
+        quarantine=_worker_quarantine_file(settings.quarantine, number, workers),
         staleness=staleness,
         stops_early=settings.stops_early and is_finite,
-        beat_s=beat_s(workers),
+        beat_s=heartbeat_s(workers),
         # The guard is needed only if there are replicas.
         guard=plan.guard if plan.serve.replicas else None,
         waiting=None if plan.train.delay is None else waiting_folder(plan),
@@ -123,7 +123,7 @@ def make_replica(
         specs=plan.shard_specs,
         features=plan.examples.features,
         make_model=plan.make_model,
-        config=with_events(config or plan.serve.server(number), plan, events_at),
+        config=with_events(config or plan.serve.for_replica(number), plan, events_at),
         coordination=coordination,
         connect=connect,
         store=store,
@@ -143,10 +143,10 @@ def make_replica(
     )
 
 
-def stop_together(replicas: Sequence[ReplicaProcess], notice_s: float = 0.0) -> None:
+def stop_replicas(replicas: Sequence[ReplicaProcess], notice_s: float = 0.0) -> None:
     """Stop replicas gracefully. They first report not ready and keep serving for `notice_s` seconds."""
     for replica in replicas:
-        replica.withdraw()
+        replica.mark_not_ready()
     if any(replica.replica.ready for replica in replicas):
         threading.Event().wait(notice_s)
     threads = [threading.Thread(target=replica.stop) for replica in replicas]
@@ -165,18 +165,20 @@ def with_events(
     """
     if config.http_port is None:
         return config
-    return replace(config, beside_http=partial(_events, plan.events, plan.actions, events_at))
+    return replace(
+        config, beside_http=partial(_events_service, plan.events, plan.actions, events_at)
+    )
 
 
-def _events(
+def _events_service(
     section: EventsServiceSection | None, actions: str, target: str | None, config: ServingConfig
 ) -> HttpService:
-    from trilith.ingest.events_service.http_endpoints import events_over_http
+    from trilith.ingest.events_service.http_endpoints import build_events_http_service
 
-    return events_over_http(section, actions, target, config.http_host, config.tls)
+    return build_events_http_service(section, actions, target, config.http_host, config.tls)
 
 
-def _own_file(file: Path | None, number: int, workers: int) -> Path | None:
+def _worker_quarantine_file(file: Path | None, number: int, workers: int) -> Path | None:
     """Return a worker's quarantine file, such as quarantine-3.jsonl if there are several workers."""
     if file is None or workers == 1:
         return file

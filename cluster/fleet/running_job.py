@@ -13,7 +13,7 @@ from trilith.base.errors import PsError
 from trilith.base.metrics import summed
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
-from trilith.cluster.coordinator.pace import poll_s
+from trilith.cluster.coordinator.pace import shard_poll_interval_s
 from trilith.cluster.coordinator.status import (
     live_worker_heartbeats,
     replica_heartbeats,
@@ -21,17 +21,17 @@ from trilith.cluster.coordinator.status import (
     standby_faults,
     unusable_processes,
 )
-from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
-from trilith.cluster.status_page.health import MISCALIBRATED, problems_of
-from trilith.cluster.status_page.learning_health import stalls
+from trilith.cluster.coordinator.stream_state import restore_metrics, summarize_metrics
+from trilith.cluster.status_page.health import MISCALIBRATED, find_problems
+from trilith.cluster.status_page.learning_health import stall_problems
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
 from trilith.job.model_recipe import recipe_facts
 from trilith.job.training_setup import training_setup
 from trilith.ps.status import TableStats
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.worker.counters import TrainingCounters
-from trilith.worker.metrics.diagnosis import Underperformance, underperformance
-from trilith.worker.metrics.loop_diagnosis import LoopProblem, loop_problem
+from trilith.worker.metrics.diagnosis import Underperformance, diagnose_underperformance
+from trilith.worker.metrics.loop_diagnosis import LoopProblem, diagnose_loop
 from trilith.worker.metrics.progress import LABEL_METRICS, RunProgress
 from trilith.worker.metrics.worker_skew import WorkerSkew
 from trilith.worker.state import WorkerState
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.reports import JobStatus, Problem
-    from trilith.cluster.status_page.incidents import Incidents
+    from trilith.cluster.status_page.incidents import IncidentLog
     from trilith.cluster.status_page.server import StatusPage
     from trilith.ingest.joiner.status import JoinStatus
     from trilith.ps.status import ShardStatus, TableStatus
@@ -63,7 +63,7 @@ class RunningJob:
     def __init__(
         self,
         coordinator: Coordinator,
-        incidents: Incidents,
+        incidents: IncidentLog,
         joining: Callable[[], JoinStatus | None] = lambda: None,
         *,
         is_replaced: bool = False,
@@ -85,14 +85,14 @@ class RunningJob:
         self._page: StatusPage | None = None
         self._tables: dict[int, list[TableStatus]] = {}
         self._state_tables = {
-            table.name for table in coordinator.job.plan.shards[0].tables if table.is_state
+            table.name for table in coordinator.job.plan.shards[0].tables if table.is_state_table
         }
         self._tables_due_s = float("-inf")
-        self._refreshed: tuple[float, object] = 0.0, None
-        self._compared: tuple[float, Underperformance | None] = float("-inf"), None
-        self._diagnosed: tuple[float, LoopProblem | None] = float("-inf"), None
+        self._last_refresh: tuple[float, object] = 0.0, None
+        self._cached_underperformance: tuple[float, Underperformance | None] = float("-inf"), None
+        self._cached_loop_problem: tuple[float, LoopProblem | None] = float("-inf"), None
         self._warn_at_s: dict[str, float] = {}
-        state = coordinator.job.members.merged()
+        state = coordinator.job.members.merged_state()
         self._examples_before = 0 if state is None else state.examples
         self._began_s = coordinator.job.clock.monotonic_s()
 
@@ -119,7 +119,7 @@ class RunningJob:
         admin = AdminServer(self.target, plan.admin)
         admin.start()
         self._admin = admin
-        self.coordinator.job.store.announce(admin.address)
+        self.coordinator.job.store.publish_admin_address(admin.address)
 
     def stop_admin(self) -> None:
         """Stop the status page and the admin service, completing requests in flight. Idempotent."""
@@ -130,22 +130,22 @@ class RunningJob:
         if admin is not None:
             admin.stop()
 
-    def begin(self) -> None:
+    def mark_training_started(self) -> None:
         """Mark the start of training: reset the elapsed time and start the anomaly guard."""
         self._began_s = self.coordinator.job.clock.monotonic_s()
         if self._guard is not None:
             threading.Thread(target=self._guard.run, name="guard", daemon=True).start()
 
-    def look(self) -> None:
+    def refresh_table_stats(self) -> None:
         """Fetch the leaders' table statistics. An unavailable shard keeps its previous values."""
         job = self.coordinator.job
-        leaders = job.leaders.all()
+        leaders = job.leaders.by_shard()
         if not job.lifecycle.stopped.is_set():
             now_s = job.clock.monotonic_s()
             if now_s < self._tables_due_s:
                 return
-            self._tables_due_s = now_s + poll_s(job.shards)
-            said = job.fanout.each(
+            self._tables_due_s = now_s + shard_poll_interval_s(job.shard_count)
+            said = job.fanout.call_all(
                 "tables", leaders, lambda _, led: led.instance.port.tables(), _TABLES_S
             )
             self._tables.update(said.results)
@@ -155,18 +155,18 @@ class RunningJob:
                 self._tables[shard] = led.instance.port.tables()
 
     def refresh(self) -> None:
-        """Call look(), unless the job has been idle since a recent refresh."""
-        job, (due_s, known) = self.coordinator.job, self._refreshed
+        """Call refresh_table_stats(), unless the job has been idle since a recent refresh."""
+        job, (due_s, known) = self.coordinator.job, self._last_refresh
         now_s = job.clock.monotonic_s()
         state = job.members.changes, job.leaders.routing_table.version
         if now_s >= self._tables_due_s and (state != known or now_s >= due_s):
-            self._refreshed = now_s + _IDLE_TABLES_S, state
-            self.look()
+            self._last_refresh = now_s + _IDLE_TABLES_S, state
+            self.refresh_table_stats()
 
     def snapshot(self) -> JobSnapshot:
         """Return the current state of the job and all its processes, for the status page."""
         self.refresh()
-        return self._snapshot(self.target.status())
+        return self._take_snapshot(self.target.status())
 
     def _embedding_tables(self) -> dict[int, list[TableStatus]]:
         """Return the latest status of each shard's tables, without the state tables."""
@@ -176,24 +176,27 @@ class RunningJob:
                 for table in self._tables.get(shard, ())
                 if table.name not in self._state_tables
             ]
-            for shard in range(self.coordinator.job.shards)
+            for shard in range(self.coordinator.job.shard_count)
         }
 
     def _problems(self, status: JobStatus) -> Sequence[Problem]:
-        return problems_of(self._snapshot(status))
+        return find_problems(self._take_snapshot(status))
 
-    def _snapshot(self, status: JobStatus) -> JobSnapshot:
+    def _take_snapshot(self, status: JobStatus) -> JobSnapshot:
         job, plan, page = self.coordinator.job, self.coordinator.plan, self._page
-        stream = job.members.recently_merged()
+        stream = job.members.cached_merged_state()
         absent, joining = unusable_processes(job), self._joining()
         # Decoding the window takes milliseconds, so check its noise only if it looks miscalibrated.
         is_off = abs((status.metrics.get("window_calibration") or 1.0) - 1.0) > MISCALIBRATED
-        window = metrics_of(stream, plan.train.metrics).latest_window() if is_off else None
+        window = restore_metrics(stream, plan.train.metrics).latest_window() if is_off else None
         return JobSnapshot(
             status=status,
             is_resumed=self._examples_before > 0,
             wanted=DesiredProcesses(
-                job.shards, len(job.fleet.instances(0)) - 1, job.fleet.workers, job.fleet.replicas
+                job.shard_count,
+                len(job.fleet.instances(0)) - 1,
+                job.fleet.workers,
+                job.fleet.replicas,
             ),
             window_positives=0.0
             if window is None
@@ -202,7 +205,7 @@ class RunningJob:
             workers=live_worker_heartbeats(job),
             replicas=replica_heartbeats(job),
             absent=absent,
-            leaders={shard: led.instance.name for shard, led in job.leaders.all().items()},
+            leaders={shard: led.instance.name for shard, led in job.leaders.by_shard().items()},
             standby_faults=standby_faults(self.coordinator),
             joined=None if joining is None else joining.counts,
             joining=joining,
@@ -217,11 +220,11 @@ class RunningJob:
     def _loop_problem(self, final: ProgressiveMetrics | None = None) -> LoopProblem | None:
         """Diagnose a closed loop, and log a new problem. Until the metrics are final, a recent result is reused."""
         job, spec = self.coordinator.job, self.coordinator.plan.train.metrics
-        now_s, (due_s, found) = job.clock.monotonic_s(), self._diagnosed
+        now_s, (due_s, found) = job.clock.monotonic_s(), self._cached_loop_problem
         if spec.loop is not None and (final is not None or now_s >= due_s):
-            metrics = final or metrics_of(job.members.recently_merged(), spec)
-            found = loop_problem(metrics.earnings)
-            self._diagnosed = now_s + _COMPARE_S, found
+            metrics = final or restore_metrics(job.members.cached_merged_state(), spec)
+            found = diagnose_loop(metrics.earnings)
+            self._cached_loop_problem = now_s + _COMPARE_S, found
             if found and final is None and now_s >= self._warn_at_s.get(found.cause, now_s):
                 self._warn_at_s[found.cause] = now_s + _WARN_S
                 job.notify(f"warning: {found}")
@@ -232,23 +235,25 @@ class RunningJob:
     ) -> Underperformance | None:
         """Compare the model with the base-rate baseline. Until the metrics are final, a recent result is reused."""
         job, plan = self.coordinator.job, self.coordinator.plan
-        now_s, (due_s, found) = job.clock.monotonic_s(), self._compared
+        now_s, (due_s, found) = job.clock.monotonic_s(), self._cached_underperformance
         if plan.train.predicts and (final is not None or now_s >= due_s):
-            metrics = final or metrics_of(job.members.recently_merged(), plan.train.metrics)
+            metrics = final or restore_metrics(
+                job.members.cached_merged_state(), plan.train.metrics
+            )
             # Only the single-process fleet pauses at checkpoints.
             setup = training_setup(
                 plan,
                 in_one_process=job.fleet.stops_at_checkpoints,
                 staleness=plan.cluster.staleness,
             )
-            found = underperformance(metrics, WorkerSkew.of(shards), setup)
-            self._compared = now_s + _COMPARE_S, found
+            found = diagnose_underperformance(metrics, WorkerSkew.from_shards(shards), setup)
+            self._cached_underperformance = now_s + _COMPARE_S, found
         return found
 
     def metrics(self) -> ProgressiveMetrics:
         """Return the progressive validation metrics that the workers have reported so far."""
         job = self.coordinator.job
-        return metrics_of(job.members.merged(), job.plan.train.metrics)
+        return restore_metrics(job.members.merged_state(), job.plan.train.metrics)
 
     def progress(
         self, shards: Sequence[ShardStatus] | None = None, *, ended: bool, stopped: bool = False
@@ -258,12 +263,14 @@ class RunningJob:
         state = "finished" if ended else "stopped" if stopped else self.target.state()
         shards = shard_statuses(self.coordinator) if shards is None else shards
         tables = summed(TableStats, chain.from_iterable(self._embedding_tables().values()))
-        replicas = [heartbeat.status for heartbeat in job.members.replicas()]
+        replicas = [heartbeat.status for heartbeat in job.members.replica_heartbeats()]
         workers = live_worker_heartbeats(job)
-        found = () if ended or stopped else stalls(state, workers, self._joining())
-        stream = job.members.merged() if ended or stopped else job.members.recently_merged()
-        metrics = metrics_of(stream, job.plan.train.metrics)
-        summary, ranking = summary_of(metrics), metrics.ranking()
+        found = () if ended or stopped else stall_problems(state, workers, self._joining())
+        stream = (
+            job.members.merged_state() if ended or stopped else job.members.cached_merged_state()
+        )
+        metrics = restore_metrics(stream, job.plan.train.metrics)
+        summary, ranking = summarize_metrics(metrics), metrics.ranking()
         store, stream = job.store.status(), stream or WorkerState({})
         quality: dict[str, Any] = {name: summary.get(name) for name in LABEL_METRICS}
         return RunProgress(
@@ -283,20 +290,20 @@ class RunningJob:
             rows_admitted=tables.rows_admitted,
             rows_expired=tables.rows_expired,
             epoch=max((shard.epoch for shard in shards), default=0),
-            staleness_p50_s=_worst(replica.staleness_p50_s for replica in replicas),
-            staleness_p99_s=_worst(replica.staleness_p99_s for replica in replicas),
+            staleness_p50_s=_max_or_none(replica.staleness_p50_s for replica in replicas),
+            staleness_p99_s=_max_or_none(replica.staleness_p99_s for replica in replicas),
             **stream.counters.counts(),
             passes=stream.passes.facts() if stream.passes else None,
             quarantined=dict(stream.quarantine.reasons),
             store=None if store is None else store.state,
             saved_epoch=None if store is None else store.committed_epoch,
             state=state,
-            is_publishing=job.publishing.is_on,
+            is_publishing=job.publishing.is_enabled,
             allocated_bytes=sum(shard.allocated_bytes for shard in shards),
             history=self.coordinator.history if state == "training" else None,
             held=() if job.publishing.hold is None else job.publishing.hold.reasons,
             stall=next((problem.text for problem in found), ""),
-            skew=WorkerSkew.of(shards),
+            skew=WorkerSkew.from_shards(shards),
             loop={name: value for name, value in summary.items() if name.startswith("loop_")},
             loop_problem=self._loop_problem(metrics if ended or stopped else None),
             underperformance=self._underperformance(shards, metrics if ended or stopped else None),
@@ -304,9 +311,9 @@ class RunningJob:
 
     def result(self, *, ended: bool) -> RunProgress:
         """Return the final progress after training has ended, querying each shard that is still reachable."""
-        self.look()
+        self.refresh_table_stats()
         known = {status.shard: status for status in shard_statuses(self.coordinator)}
-        for shard, led in self.coordinator.job.leaders.all().items():
+        for shard, led in self.coordinator.job.leaders.by_shard().items():
             with suppress(PsError):
                 now = led.instance.port.hello().status
                 if now is not None:
@@ -317,10 +324,10 @@ class RunningJob:
     def digest(self) -> str:
         """Return a hash of all shards' state. Equal digests mean bit-identical models."""
         digest = xxhash.xxh3_128()
-        for _, led in sorted(self.coordinator.job.leaders.all().items()):
+        for _, led in sorted(self.coordinator.job.leaders.by_shard().items()):
             digest.update(led.instance.port.digest().encode())
         return digest.hexdigest()
 
 
-def _worst(seconds: Iterable[float | None]) -> float | None:
+def _max_or_none(seconds: Iterable[float | None]) -> float | None:
     return max((value for value in seconds if value is not None), default=None)

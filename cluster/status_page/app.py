@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from prometheus_client import CollectorRegistry
 
-    from trilith.base.rpc.tokens import Tokens
+    from trilith.base.rpc.tokens import TokenChecker
 
 _JSON = "application/json"
 _CSS, _SCRIPT = "text/css; charset=utf-8", "text/javascript; charset=utf-8"
@@ -50,7 +50,7 @@ class StatusApp:
         self,
         registry: CollectorRegistry,
         document: Callable[[float, bool], bytes],
-        tokens: Tokens | None,
+        tokens: TokenChecker | None,
     ) -> None:
         """Create the handler. `document` builds the status JSON. Without `tokens`, only localhost is served."""
         self._registry = registry
@@ -58,7 +58,7 @@ class StatusApp:
         self._tokens = tokens
 
     def __call__(self, request: web.BaseRequest) -> web.Response:
-        response = self._rejection(request)
+        response = self._check_access(request)
         if response is None:
             response = self._respond(request)
         response.headers.update(_HEADERS)
@@ -67,7 +67,7 @@ class StatusApp:
     def _respond(self, request: web.BaseRequest) -> web.Response:
         path = request.path
         if request.method not in ("GET", "HEAD"):
-            return _text(
+            return _text_response(
                 HTTPStatus.METHOD_NOT_ALLOWED,
                 "the status page is read-only; use ps-admin to change the job",
             )
@@ -77,7 +77,7 @@ class StatusApp:
             try:
                 after_s = float(request.query.get("after") or 0)
             except ValueError:
-                return _text(
+                return _text_response(
                     HTTPStatus.BAD_REQUEST, "the parameter `after` must be a Unix time in seconds"
                 )
             return web.Response(
@@ -86,37 +86,39 @@ class StatusApp:
             )
         if path in _ASSETS:
             package, name, kind = _ASSETS[path]
-            return web.Response(body=asset(package, name), headers={"Content-Type": kind})
-        return _text(
+            return web.Response(body=read_asset(package, name), headers={"Content-Type": kind})
+        return _text_response(
             HTTPStatus.NOT_FOUND,
             "not found; the paths are /, /status.json, /metrics, /grafana.json and /alerts.yml",
         )
 
-    def _rejection(self, request: web.BaseRequest) -> web.Response | None:
+    def _check_access(self, request: web.BaseRequest) -> web.Response | None:
         if self._tokens is None:
             # Check the Host header to prevent DNS rebinding.
             host = request.headers.get("Host", "")
             host = host_of(host) if host.rpartition(":")[2].isdigit() else host
             if is_loopback(host):
                 return None
-            return _text(
+            return _text_response(
                 HTTPStatus.FORBIDDEN,
                 "open the status page as localhost, or set status_page.tokens to allow other host names",
             )
-        rejection = self._tokens.rejection(_token(request.headers.get("Authorization", "")))
+        rejection = self._tokens.rejection_reason(
+            _parse_token(request.headers.get("Authorization", ""))
+        )
         if rejection is None:
             return None
         if rejection.retry_after_s is not None:
-            return _text(HTTPStatus.TOO_MANY_REQUESTS, rejection.why)
+            return _text_response(HTTPStatus.TOO_MANY_REQUESTS, rejection.why)
         # This header makes browsers prompt for a user name and a password.
         requested = (
             "WWW-Authenticate",
             'Basic realm="Enter any user name, and the token as the password"',
         )
-        return _text(HTTPStatus.UNAUTHORIZED, rejection.why, requested)
+        return _text_response(HTTPStatus.UNAUTHORIZED, rejection.why, requested)
 
 
-def _token(authorization: str) -> bytes:
+def _parse_token(authorization: str) -> bytes:
     """Return the token of a Bearer header, or the password of a Basic header."""
     scheme, _, said = authorization.partition(" ")
     if scheme.lower() == "bearer":
@@ -129,9 +131,9 @@ def _token(authorization: str) -> bytes:
     return b""
 
 
-def asset(package: str, name: str) -> bytes:
+def read_asset(package: str, name: str) -> bytes:
     return files(package).joinpath("assets", name).read_bytes()
 
 
-def _text(status: HTTPStatus, text: str, *headers: tuple[str, str]) -> web.Response:
+def _text_response(status: HTTPStatus, text: str, *headers: tuple[str, str]) -> web.Response:
     return web.Response(status=status, text=f"{text}\n", headers=headers)

@@ -28,7 +28,7 @@ CAUSES: Mapping[Kind, Sequence[Kind]] = {
 _MEANT: frozenset[tuple[Kind, Kind]] = frozenset({("weights", "guard"), ("weights", "paused")})
 
 
-def in_order(found: Sequence[Problem]) -> list[Problem]:
+def sort_problems(found: Sequence[Problem]) -> list[Problem]:
     """Sort problems by severity, listing each cause directly before its effects.
 
     An effect names its cause in place of advice. A cause is as severe as its worst effect.
@@ -50,23 +50,24 @@ def in_order(found: Sequence[Problem]) -> list[Problem]:
         elif (problem.kind, cause.kind) not in _MEANT:
             followers.setdefault(id(cause), []).append(problem)
 
-    def reported(problem: Problem, cause: str) -> Iterator[Problem]:
+    def with_effects(problem: Problem, cause: str) -> Iterator[Problem]:
         """Yield a health problem, followed by the problems that it causes. No problem is yielded twice."""
         after = [
-            list(reported(follower, problem.text)) for follower in followers.get(id(problem), ())
+            list(with_effects(follower, problem.text))
+            for follower in followers.get(id(problem), ())
         ]
         levels = [problem.level, *(entry.level for some in after for entry in some)]
         advice = "" if cause else problem.advice
         yield replace(problem, level=min(levels, key=LEVELS.index), advice=advice, cause=cause)
-        for some in sorted(after, key=_rank):
+        for some in sorted(after, key=_severity_rank):
             yield from some
 
     return [
         problem
-        for some in sorted((list(reported(root, "")) for root in roots), key=_rank)
+        for some in sorted((list(with_effects(root, "")) for root in roots), key=_severity_rank)
         for problem in some
     ]
 
 
-def _rank(problems: Sequence[Problem]) -> int:
+def _severity_rank(problems: Sequence[Problem]) -> int:
     return LEVELS.index(problems[0].level)

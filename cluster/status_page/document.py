@@ -9,7 +9,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.metrics import summed, values_of
-from trilith.cluster.status_page.health import problems_of
+from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.history import Sample
 from trilith.ps.status import TableStats
 from trilith.worker.metrics.worker_skew import WorkerSkew
@@ -18,15 +18,20 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.cluster.status_page.history import SampleSeries, StatusHistory
-    from trilith.cluster.status_page.incidents import Incidents
+    from trilith.cluster.status_page.incidents import IncidentLog
     from trilith.cluster.status_page.snapshot import JobSnapshot
 
 # Significant digits to keep, which is enough for display.
 _DIGITS = 5
 
 
-def document(
-    job: JobSnapshot, history: StatusHistory, incidents: Incidents, after_s: float, *, coarse: bool
+def status_json(
+    job: JobSnapshot,
+    history: StatusHistory,
+    incidents: IncidentLog,
+    after_s: float,
+    *,
+    coarse: bool,
 ) -> bytes:
     """Encode the job's state and its metrics after `after_s` as JSON. `coarse` selects the one-day history."""
     status, lately = job.status, history.lately
@@ -40,7 +45,7 @@ def document(
         "now_us": status.now_us,
         "state": status.state,
         "operations": [asdict(operation) for operation in status.operations],
-        "problems": [asdict(problem) for problem in problems_of(job)],
+        "problems": [asdict(problem) for problem in find_problems(job)],
         "examples": status.examples,
         "event_ts_us": status.event_ts_us,
         "epoch": status.epoch,
@@ -48,7 +53,7 @@ def document(
         "metrics": status.metrics,
         "quarantined": status.quarantined,
         **job.counters.counts(),
-        **WorkerSkew.of(status.shards)._asdict(),
+        **WorkerSkew.from_shards(status.shards)._asdict(),
         "active_workers": status.active_workers,
         "idle_workers_reason": status.idle_workers_reason,
         "wanted": asdict(job.wanted),
@@ -74,8 +79,8 @@ def document(
                 "age_s": replica.status.age_s,
                 "staleness_s": max(replica.counts.staleness_by_shard_s.values(), default=None),
                 "staleness_p99_s": replica.status.staleness_p99_s,
-                "answered": replica.counts.requests.responded,
-                "failed": replica.counts.requests.calls - replica.counts.requests.responded,
+                "answered": replica.counts.requests.success_count,
+                "failed": replica.counts.requests.calls - replica.counts.requests.success_count,
                 "unused_impressions": replica.counts.requests.unused_impressions,
                 "dropped_impressions": dict(replica.counts.requests.dropped_impressions),
                 "error": replica.status.last_error,
@@ -98,21 +103,21 @@ def document(
         "absent": job.absent,
         "leaders": job.leaders,
         "is_replaced": job.is_replaced,
-        "tables": _tables(job),
+        "tables": _tables_to_json(job),
         "store": None if status.store is None else asdict(status.store),
         "guard": None if status.guard is None else asdict(status.guard),
         "joined": None
         if job.joined is None
-        else {**asdict(job.joined), "waiting": job.joined.waiting},
+        else {**asdict(job.joined), "waiting": job.joined.waiting_count},
         "lately": {"by_code": lately.by_code},
         "incidents": [asdict(incident) for incident in incidents.latest()],
         "latest": history.latest._asdict(),
-        "history": _history(history.series(after_s, coarse=coarse)),
+        "history": _history_to_json(history.series(after_s, coarse=coarse)),
     }
-    return json.dumps(_finite(found), separators=(",", ":")).encode()
+    return json.dumps(_json_safe(found), separators=(",", ":")).encode()
 
 
-def _tables(job: JobSnapshot) -> list[dict[str, Any]]:
+def _tables_to_json(job: JobSnapshot) -> list[dict[str, Any]]:
     by_name: dict[str, list[TableStats]] = {}
     for table in chain.from_iterable(job.tables.values()):
         by_name.setdefault(table.name, []).append(table)
@@ -122,7 +127,7 @@ def _tables(job: JobSnapshot) -> list[dict[str, Any]]:
     ]
 
 
-def _history(series: SampleSeries) -> dict[str, Any]:
+def _history_to_json(series: SampleSeries) -> dict[str, Any]:
     columns: Sequence[Sequence[float]] = series.columns.T.tolist()
     return {
         "every_s": series.every_s,
@@ -131,14 +136,14 @@ def _history(series: SampleSeries) -> dict[str, Any]:
     }
 
 
-def _finite(value: Any) -> Any:
+def _json_safe(value: Any) -> Any:
     """Prepare a value for JSON: replace non-finite floats with None, and round the others."""
     if isinstance(value, float):
         if not math.isfinite(value):
             return None
         return value if abs(value) >= 1e6 else float(f"{value:.{_DIGITS}g}")
     if isinstance(value, dict):
-        return {str(key): _finite(item) for key, item in value.items()}
+        return {str(key): _json_safe(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_finite(item) for item in value]
+        return [_json_safe(item) for item in value]
     return value

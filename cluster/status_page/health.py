@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.memory import memory_problem
-from trilith.cluster.coordinator.reports import Problem, first_reasons
-from trilith.cluster.status_page.causes import in_order
-from trilith.cluster.status_page.learning_health import of_learning
+from trilith.cluster.coordinator.reports import Problem, summarize_reasons
+from trilith.cluster.status_page.causes import sort_problems
+from trilith.cluster.status_page.learning_health import learning_problems
 from trilith.cluster.status_page.process_health import (
-    listed,
-    of_processes,
-    of_replicas,
-    of_shards,
-    served_during_hold,
+    describe_held_versions,
+    format_numbers,
+    process_problems,
+    replica_problems,
+    shard_problems,
 )
-from trilith.cluster.status_page.trainers import of_trainers
+from trilith.cluster.status_page.trainers import trainer_problems
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -35,21 +35,21 @@ _BEYOND_LUCK = 4.0
 # These statuses are not the server's fault.
 _OF_CALLERS = ("OK", "INVALID_ARGUMENT", "NOT_FOUND", "UNAUTHENTICATED", "CANCELLED")
 # Among several problems of one kind, the first counts as the cause of others.
-_RULES = (of_processes, of_shards, of_learning, of_trainers, of_replicas)
+_RULES = (process_problems, shard_problems, learning_problems, trainer_problems, replica_problems)
 
 
-def problems_of(job: JobSnapshot) -> list[Problem]:
+def find_problems(job: JobSnapshot) -> list[Problem]:
     """Return the job's problems, worst first and causes before effects."""
-    return in_order(
+    return sort_problems(
         [
-            *_of_state(job),
-            *_of_guard(job),
-            *_of_store(job),
+            *_state_problems(job),
+            *_guard_problems(job),
+            *_store_problems(job),
             *(problem for rule in _RULES for problem in rule(job)),
-            *_of_requests(job.lately),
+            *_request_problems(job.lately),
             *(() if job.evicts else filter(None, map(memory_problem, job.status.shards))),
             *_diagnosed(job.loop_problem, "loop"),
-            *_of_predictions(job),
+            *_prediction_problems(job),
             *_diagnosed(job.underperformance, "quality"),
         ]
     )
@@ -60,7 +60,7 @@ def _diagnosed(found: LoopProblem | Underperformance | None, kind: Kind) -> Iter
         yield Problem("warning", found.text, f"likely cause: {found.cause}", kind)
 
 
-def _of_state(job: JobSnapshot) -> Iterator[Problem]:
+def _state_problems(job: JobSnapshot) -> Iterator[Problem]:
     status = job.status
     if status.state == "failed":
         yield Problem("bad", "The job has failed", "check its log, then restart it")
@@ -69,18 +69,18 @@ def _of_state(job: JobSnapshot) -> Iterator[Problem]:
         yield Problem("warning", f"{what.capitalize()} is paused", f"ps-admin resume {what}", kind)
     failed = [worker.worker for worker in job.workers if worker.phase == "failed"]
     if failed and status.state != "failed":
-        yield Problem("bad", f"Worker {listed(failed)} has failed", "check the job's log")
+        yield Problem("bad", f"Worker {format_numbers(failed)} has failed", "check the job's log")
 
 
-def _of_guard(job: JobSnapshot) -> Iterator[Problem]:
+def _guard_problems(job: JobSnapshot) -> Iterator[Problem]:
     guard = job.status.guard
     if guard is None or guard.state != "holding":
         return
-    text = f"The guard is holding back model updates: {first_reasons(guard.reasons)}"
-    yield Problem("bad", text, served_during_hold(job.status, job.replicas), "guard")
+    text = f"The guard is holding back model updates: {summarize_reasons(guard.reasons)}"
+    yield Problem("bad", text, describe_held_versions(job.status, job.replicas), "guard")
 
 
-def _of_store(job: JobSnapshot) -> Iterator[Problem]:
+def _store_problems(job: JobSnapshot) -> Iterator[Problem]:
     store = job.status.store
     if store is not None and store.state == "failing":
         why = store.last_error or "the store does not respond"
@@ -88,7 +88,7 @@ def _of_store(job: JobSnapshot) -> Iterator[Problem]:
         yield Problem("bad", text, "training continues meanwhile", "store")
 
 
-def _of_requests(lately: RequestCounts) -> Iterator[Problem]:
+def _request_problems(lately: RequestCounts) -> Iterator[Problem]:
     failed = {
         code: count
         for code, count in lately.by_code.items()
@@ -105,7 +105,7 @@ def _of_requests(lately: RequestCounts) -> Iterator[Problem]:
         yield Problem("bad", f"{share:.0%} of requests fail, most with {worst}", advice, "requests")
 
 
-def _of_predictions(job: JobSnapshot) -> Iterator[Problem]:
+def _prediction_problems(job: JobSnapshot) -> Iterator[Problem]:
     calibration = job.status.metrics.get("window_calibration")
     positives = job.window_positives
     if calibration is None or not positives:

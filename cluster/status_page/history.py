@@ -68,48 +68,48 @@ class StatusHistory:
     """The sample history of one job. Only one thread may call record(), but any thread may read."""
 
     def __init__(self) -> None:
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         self._fine: deque[tuple[float, Sample]] = deque(maxlen=_FINE)
         self._coarse: deque[tuple[float, Sample]] = deque(maxlen=_COARSE)
         self._since_coarse = 0
         self._requests: dict[tuple[int, str], RequestCounts] = {}
         # The length and the request counts of each recent sample's interval.
-        self._lately: deque[tuple[float, RequestCounts]] = deque(maxlen=_LATELY)
-        self._before_s: float | None = None
+        self._recent_intervals: deque[tuple[float, RequestCounts]] = deque(maxlen=_LATELY)
+        self._previous_sample_s: float | None = None
 
     @property
     def lately(self) -> RequestCounts:
         """The counts of the Predict requests received in the last 30 seconds."""
-        with self._changing:
-            return summed(RequestCounts, (requests for _, requests in self._lately))
+        with self._lock:
+            return summed(RequestCounts, (requests for _, requests in self._recent_intervals))
 
     @property
     def latest(self) -> Sample:
         """The newest sample, or all NaN before the first."""
-        with self._changing:
+        with self._lock:
             return self._fine[-1][1] if self._fine else _UNKNOWN
 
     def record(self, job: JobSnapshot) -> None:
         """Add a sample of the job. Times must increase."""
         now_s = round(job.status.now_us / 1e6, 2)  # the precision that clients see
-        span_s = 0.0 if self._before_s is None else now_s - self._before_s
-        self._before_s = now_s
+        span_s = 0.0 if self._previous_sample_s is None else now_s - self._previous_sample_s
+        self._previous_sample_s = now_s
         requests = self._new_requests(job)
         if span_s > 0:
-            with self._changing:
-                self._lately.append((span_s, requests))
-        sample = _sample(job, self.lately, self._requests_per_s())
-        with self._changing:
+            with self._lock:
+                self._recent_intervals.append((span_s, requests))
+        sample = _take_sample(job, self.lately, self._requests_per_s())
+        with self._lock:
             self._fine.append((now_s, sample))
             self._since_coarse += 1
             if self._since_coarse == _FINE_PER_COARSE:
                 self._since_coarse = 0
                 latest = list(self._fine)[-_FINE_PER_COARSE:]
-                self._coarse.append((now_s, _mean([sample for _, sample in latest])))
+                self._coarse.append((now_s, _mean_sample([sample for _, sample in latest])))
 
     def series(self, after_s: float = 0.0, *, coarse: bool = False) -> SampleSeries:
         """Return the samples after a time."""
-        with self._changing:
+        with self._lock:
             kept = [
                 (at, sample)
                 for at, sample in (self._coarse if coarse else self._fine)
@@ -122,9 +122,9 @@ class StatusHistory:
         )
 
     def _requests_per_s(self) -> float:
-        with self._changing:
-            spans_s = sum(span_s for span_s, _ in self._lately)
-            calls = sum(requests.calls for _, requests in self._lately)
+        with self._lock:
+            spans_s = sum(span_s for span_s, _ in self._recent_intervals)
+            calls = sum(requests.calls for _, requests in self._recent_intervals)
         return calls / spans_s if spans_s else float("nan")
 
     def _new_requests(self, job: JobSnapshot) -> RequestCounts:
@@ -145,13 +145,13 @@ class StatusHistory:
         return summed(RequestCounts, new)
 
 
-def _sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> Sample:
+def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> Sample:
     status, ready = job.status, [replica for replica in job.replicas if replica.status.ready]
     metrics = status.metrics
 
-    def window(name: str) -> float:
+    def window_metric(name: str) -> float:
         value = metrics.get(f"window_{name}")
-        return _or_nan(metrics.get(name) if value is None else value)
+        return _none_to_nan(metrics.get(name) if value is None else value)
 
     hit_rate = next((name for name in metrics if name.removeprefix("hr@").isdigit()), "")
     return Sample(
@@ -167,25 +167,25 @@ def _sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> S
             ),
             default=float("nan"),
         ),
-        auc=window("auc"),
-        log_loss=window("log_loss"),
-        rmse=window("rmse"),
-        calibration=window("calibration"),
+        auc=window_metric("auc"),
+        log_loss=window_metric("log_loss"),
+        rmse=window_metric("rmse"),
+        calibration=window_metric("calibration"),
         requests_per_s=requests_per_s if job.replicas else float("nan"),
-        latency_p50_s=_or_nan(lately.percentile_s(50)),
-        latency_p99_s=_or_nan(lately.percentile_s(99)),
+        latency_p50_s=_none_to_nan(lately.percentile_s(50)),
+        latency_p99_s=_none_to_nan(lately.percentile_s(99)),
         rows=sum(shard.rows for shard in status.shards),
-        hit_rate=window(hit_rate),
-        popular_hit_rate=window(f"{hit_rate}_popular"),
-        clicks_per_request=_or_nan(metrics.get("loop_recent_clicks_per_request")),
-        top_item_share=_or_nan(metrics.get("loop_recent_top_item_share")),
-        lift=_or_nan(metrics.get("loop_lift")),
-        lift_low=_or_nan(metrics.get("loop_lift_low")),
-        lift_high=_or_nan(metrics.get("loop_lift_high")),
+        hit_rate=window_metric(hit_rate),
+        popular_hit_rate=window_metric(f"{hit_rate}_popular"),
+        clicks_per_request=_none_to_nan(metrics.get("loop_recent_clicks_per_request")),
+        top_item_share=_none_to_nan(metrics.get("loop_recent_top_item_share")),
+        lift=_none_to_nan(metrics.get("loop_lift")),
+        lift_low=_none_to_nan(metrics.get("loop_lift_low")),
+        lift_high=_none_to_nan(metrics.get("loop_lift_high")),
     )
 
 
-def _mean(samples: list[Sample]) -> Sample:
+def _mean_sample(samples: list[Sample]) -> Sample:
     """Return the mean of the samples, ignoring NaN."""
     columns = np.array(samples, np.float64)
     known = ~np.isnan(columns)
@@ -194,5 +194,5 @@ def _mean(samples: list[Sample]) -> Sample:
     return Sample(*means.tolist())
 
 
-def _or_nan(value: float | None) -> float:
+def _none_to_nan(value: float | None) -> float:
     return float("nan") if value is None else value

@@ -24,15 +24,15 @@ class Incident:
     times: int = 1
 
 
-class Incidents:
+class IncidentLog:
     """The latest messages of a job. Thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._changing = threading.Lock()
-        self._kept: deque[Incident] = deque(maxlen=_MOST)
+        self._lock = threading.Lock()
+        self._incidents: deque[Incident] = deque(maxlen=_MOST)
 
-    def beside(self, notify: Callable[[str], None]) -> Callable[[str], None]:
+    def wrap_notify(self, notify: Callable[[str], None]) -> Callable[[str], None]:
         """Wrap a message callback so that its messages are also recorded here."""
 
         def record_and_notify(message: str) -> None:
@@ -43,13 +43,13 @@ class Incidents:
 
     def record(self, message: str) -> None:
         now_us, text = self._clock.now_us(), str(message)
-        with self._changing:
-            if self._kept and self._kept[-1].text == text:
-                last = self._kept.pop()
-                self._kept.append(replace(last, at_us=now_us, times=last.times + 1))
+        with self._lock:
+            if self._incidents and self._incidents[-1].text == text:
+                last = self._incidents.pop()
+                self._incidents.append(replace(last, at_us=now_us, times=last.times + 1))
             else:
-                self._kept.append(Incident(now_us, text))
+                self._incidents.append(Incident(now_us, text))
 
     def latest(self) -> list[Incident]:
-        with self._changing:
-            return list(reversed(self._kept))
+        with self._lock:
+            return list(reversed(self._incidents))

@@ -41,16 +41,16 @@ _REMEDIES = {
 }
 
 
-def of_learning(job: JobSnapshot) -> Iterator[Problem]:
-    yield from stalls(job.status.phase, job.workers, job.joining)
-    yield from _of_impressions(job)
+def learning_problems(job: JobSnapshot) -> Iterator[Problem]:
+    yield from stall_problems(job.status.phase, job.workers, job.joining)
+    yield from _impression_problems(job)
 
 
-def _of_impressions(job: JobSnapshot) -> Iterator[Problem]:
+def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
     served = summed(RequestCounts, (replica.counts.requests for replica in job.replicas))
     lost, lately = served.dropped_impressions, job.lately.dropped_impressions
     total = served.written_impressions + sum(lost.values())
-    yield from _dropped("Replicas have", lost, total, lately)
+    yield from _dropped_record_problems("Replicas have", lost, total, lately)
     # The joiner's counts survive restarts, so they can span years.
     if job.joining and (now := job.joining.counts) and (earlier := job.joining.earlier):
         counts = {
@@ -59,10 +59,10 @@ def _of_impressions(job: JobSnapshot) -> Iterator[Problem]:
         }
         total = max(now.impressions - earlier.impressions, sum(counts.values()))
         subject = f"In the last {RECENT_MINUTES} minutes, the joiner has"
-        yield from _dropped(subject, counts, total, {})
+        yield from _dropped_record_problems(subject, counts, total, {})
 
 
-def _dropped(
+def _dropped_record_problems(
     subject: str, counts: Mapping[str, int], total: int, lately: Mapping[str, int]
 ) -> Iterator[Problem]:
     if (lost := sum(counts.values())) > (0 if lately else _LOST_SHARE * total):
@@ -72,19 +72,19 @@ def _dropped(
         yield Problem("bad" if lately else "warning", text, _REMEDIES[reason], "loop")
 
 
-def stalls(
+def stall_problems(
     phase: str, workers: Sequence[WorkerHeartbeat], joining: JoinStatus | None
 ) -> Iterator[Problem]:
     """Yield a problem for each stall in reading, joining or training. `phase` is JobStatus.phase."""
     if phase in _LEARNING:
-        yield from _of_source(workers)
+        yield from _source_problems(workers)
     if joining is not None:
-        yield from _of_joining(joining)
+        yield from _joiner_problems(joining)
     if phase in _LEARNING:
-        yield from _of_workers(workers)
+        yield from _worker_problems(workers)
 
 
-def _of_source(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
+def _source_problems(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
     reasons = dict.fromkeys(worker.unread for worker in workers if worker.unread)
     if reasons:
         text = f"The stream cannot be read: {'; '.join(reasons)}"
@@ -104,7 +104,7 @@ def _of_source(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
         )
 
 
-def _of_workers(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
+def _worker_problems(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
     stalled = [
         worker
         for worker in workers
@@ -126,7 +126,7 @@ def _of_workers(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
         yield Problem("warning", text, guess, "learning")
 
 
-def _of_joining(joining: JoinStatus) -> Iterator[Problem]:
+def _joiner_problems(joining: JoinStatus) -> Iterator[Problem]:
     if joining.fault:
         text = f"Events are not being joined into examples: {joining.fault}"
         yield Problem(

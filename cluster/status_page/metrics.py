@@ -19,8 +19,8 @@ from trilith.cluster.coordinator.reports import (
     Trainer,
     TrainerState,
 )
-from trilith.cluster.status_page.health import problems_of
-from trilith.cluster.status_page.rising_counters import RisingCounters
+from trilith.cluster.status_page.health import find_problems
+from trilith.cluster.status_page.rising_counters import MonotonicCounters
 from trilith.ingest.joiner.records import JoinCounts
 from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus, TableStats
 from trilith.serving.heartbeat import ReplicaCounts
@@ -53,7 +53,7 @@ class JobMetrics:
 
     def __init__(self, take: Callable[[], JobSnapshot]) -> None:
         self._take = take
-        self._counters = RisingCounters()
+        self._counters = MonotonicCounters()
 
     def describe(self) -> tuple[()]:
         """Return no descriptors, which stops prometheus_client from calling collect() at registration."""
@@ -61,12 +61,17 @@ class JobMetrics:
 
     def collect(self) -> Iterator[Metric]:
         job = self._take()
-        yield from _job(job)
-        saved = (_loop(job.status.metrics), _training(job), _shards(job), _joining(job.joined))
+        yield from _job_metrics(job)
+        saved = (
+            _loop_metrics(job.status.metrics),
+            _training_metrics(job),
+            _shard_metrics(job),
+            _joiner_metrics(job.joined),
+        )
         for family in chain(*saved):
-            yield self._counters.of(family, job)
-        yield from _serving(job.replicas)
-        yield from _models(job.status.models)
+            yield self._counters.make_monotonic(family, job)
+        yield from _serving_metrics(job.replicas)
+        yield from _model_metrics(job.status.models)
         yield from _store_and_guard(job.status)
 
 
@@ -104,8 +109,8 @@ def _states(current: str, states: Iterable[str], **labels: object) -> list[_Samp
     return [({**labels, "state": state}, state == current) for state in states]
 
 
-def _job(job: JobSnapshot) -> Iterator[Metric]:
-    status, problems = job.status, problems_of(job)
+def _job_metrics(job: JobSnapshot) -> Iterator[Metric]:
+    status, problems = job.status, find_problems(job)
     info = {"name": status.job, "model": status.model, "version": status.version}
     text = "Always 1. The labels give the job name, the model, the Trilith version and the coordinator's host."
     yield _gauge("job_info", text, [({**info, "host": status.host}, 1)])
@@ -125,11 +130,11 @@ def _job(job: JobSnapshot) -> Iterator[Metric]:
     yield _gauge(
         "job_process_up",
         "1 if a process of the job is up, 0 if it has exited or hangs.",
-        [({"process": name}, name not in job.absent) for name in _processes(job)],
+        [({"process": name}, name not in job.absent) for name in _process_names(job)],
     )
 
 
-def _processes(job: JobSnapshot) -> list[str]:
+def _process_names(job: JobSnapshot) -> list[str]:
     wanted = job.wanted
     names = [
         f"shard-{s}.{instance}"
@@ -141,7 +146,7 @@ def _processes(job: JobSnapshot) -> list[str]:
     return [*names, *(name for name in job.absent if name not in names)]
 
 
-def _loop(metrics: Mapping[str, float | None]) -> Iterator[Metric]:
+def _loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric]:
     for name in ("requests", "clicks"):
         text = f"The closed loop's {name}, counted when training reads their examples."
         yield _counter(f"loop_{name}", text, [({}, metrics.get(f"loop_{name}"))])
@@ -171,7 +176,7 @@ def _loop(metrics: Mapping[str, float | None]) -> Iterator[Metric]:
         yield _counter(f"loop_source_{name}", text, samples)
 
 
-def _training(job: JobSnapshot) -> Iterator[Metric]:
+def _training_metrics(job: JobSnapshot) -> Iterator[Metric]:
     yield from _declared(JobStatus, [({}, job.status)])
     yield from _declared(TrainingCounters, [({}, job.counters)])
     yield from _declared(WorkerHeartbeat, [({"worker": beat.worker}, beat) for beat in job.workers])
@@ -185,7 +190,7 @@ def _training(job: JobSnapshot) -> Iterator[Metric]:
             if not name.startswith("loop_")
         ],
     )
-    skew = WorkerSkew.of(job.status.shards)
+    skew = WorkerSkew.from_shards(job.status.shards)
     text = "Recent mean of the batches applied between a batch's pull and its push."
     yield _gauge("training_gradient_delay_batches", text, [({}, skew.gradient_delay)])
     text = "Recent mean of the event-time gap between the slowest and the fastest worker."
@@ -196,7 +201,7 @@ def _training(job: JobSnapshot) -> Iterator[Metric]:
     yield _counter("training_batches_behind", text, [({}, skew.batches_behind)])
 
 
-def _shards(job: JobSnapshot) -> Iterator[Metric]:
+def _shard_metrics(job: JobSnapshot) -> Iterator[Metric]:
     shards = [({"shard": status.shard}, status) for status in job.status.shards]
     yield from _declared(ShardStatus, shards)
     yield _gauge(
@@ -216,14 +221,14 @@ def _shards(job: JobSnapshot) -> Iterator[Metric]:
     yield from _declared(TableStats, tables)
 
 
-def _joining(joined: JoinCounts | None) -> Iterator[Metric]:
+def _joiner_metrics(joined: JoinCounts | None) -> Iterator[Metric]:
     if joined is not None:
         yield from _declared(JoinCounts, [({}, joined)])
         text = "Impressions that are waiting for their labels."
-        yield _gauge("join_waiting", text, [({}, joined.waiting)])
+        yield _gauge("join_waiting", text, [({}, joined.waiting_count)])
 
 
-def _serving(heartbeats: Sequence[ReplicaHeartbeat]) -> Iterator[Metric]:
+def _serving_metrics(heartbeats: Sequence[ReplicaHeartbeat]) -> Iterator[Metric]:
     replicas = [({"replica": beat.replica}, beat) for beat in heartbeats]
     yield from _declared(ReplicaStatus, [(labels, beat.status) for labels, beat in replicas])
     yield from _declared(ReplicaCounts, [(labels, beat.counts) for labels, beat in replicas])
@@ -238,7 +243,7 @@ def _serving(heartbeats: Sequence[ReplicaHeartbeat]) -> Iterator[Metric]:
     yield latency
 
 
-def _models(served: Sequence[ServedModel]) -> Iterator[Metric]:
+def _model_metrics(served: Sequence[ServedModel]) -> Iterator[Metric]:
     models = [({"model": model.name}, model) for model in served]
     yield from _declared(ServedModel, models)
     text = "1 for the live model, 0 for challengers."

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.reports import Problem, first_reasons
+from trilith.cluster.coordinator.reports import Problem, summarize_reasons
 from trilith.cluster.status_page.trainers import is_own_model_live
 from trilith.worker.metrics.progress import CATCHING_UP
 
@@ -23,7 +23,7 @@ _LED = ("training", "paused", "failing over", CATCHING_UP)
 _PUBLISHING = ("training", "paused", "failing over", "resharding", "finished")
 
 
-def of_processes(job: JobSnapshot) -> Iterator[Problem]:
+def process_problems(job: JobSnapshot) -> Iterator[Problem]:
     """Yield a problem for each process that has exited or hangs."""
     workers = [name for name in job.absent if name.startswith("worker-")]
     for name, why in job.absent.items():
@@ -55,10 +55,10 @@ def of_processes(job: JobSnapshot) -> Iterator[Problem]:
                 "replica",
             )
         elif kind == "shard":
-            yield _of_instance(job, name, int(place.partition(".")[0]), why)
+            yield _instance_problem(job, name, int(place.partition(".")[0]), why)
 
 
-def _of_instance(job: JobSnapshot, name: str, shard: int, why: str) -> Problem:
+def _instance_problem(job: JobSnapshot, name: str, shard: int, why: str) -> Problem:
     leader = job.leaders.get(shard)
     if leader is not None and leader != name:
         advice = "its shard keeps running, and it rejoins as a standby"
@@ -71,7 +71,7 @@ def _of_instance(job: JobSnapshot, name: str, shard: int, why: str) -> Problem:
     return Problem("bad", f"{name}, which leads shard {shard}, is down: {why}", advice, "shard")
 
 
-def of_shards(job: JobSnapshot) -> Iterator[Problem]:
+def shard_problems(job: JobSnapshot) -> Iterator[Problem]:
     """Yield problems for shards that lack a leader or an up-to-date standby."""
     status = job.status
     if status.phase not in _LED:
@@ -80,7 +80,7 @@ def of_shards(job: JobSnapshot) -> Iterator[Problem]:
     if gone > 0:
         yield Problem(
             "bad",
-            f"{_count(gone, 'shard')} without a leader",
+            f"{_format_count(gone, 'shard')} without a leader",
             "a standby is being promoted, or the shard is being restored from the store",
             "leader",
         )
@@ -93,7 +93,7 @@ def of_shards(job: JobSnapshot) -> Iterator[Problem]:
         if shard.standby_epoch is None and f"shard-{shard.shard}" not in away
     ]
     if alone:
-        text = f"Shard {listed(alone)} has no standby"
+        text = f"Shard {format_numbers(alone)} has no standby"
         why = next(
             (job.standby_faults[shard] for shard in alone if shard in job.standby_faults), None
         )
@@ -109,10 +109,12 @@ def of_shards(job: JobSnapshot) -> Iterator[Problem]:
         if shard.standby_epoch is not None and shard.epoch - shard.standby_epoch > _LAGGING_EPOCHS
     ]
     if behind:
-        yield Problem("warning", f"The standby of shard {listed(behind)} is behind", "", "standby")
+        yield Problem(
+            "warning", f"The standby of shard {format_numbers(behind)} is behind", "", "standby"
+        )
 
 
-def of_replicas(job: JobSnapshot) -> Iterator[Problem]:
+def replica_problems(job: JobSnapshot) -> Iterator[Problem]:
     """Yield problems for replicas that are not ready or serve stale weights."""
     wanted = job.wanted.replicas
     if not wanted:
@@ -130,14 +132,14 @@ def of_replicas(job: JobSnapshot) -> Iterator[Problem]:
     if not ready:
         yield Problem("bad", "No replica is ready, so no requests are served", why, "serving")
     elif len(ready) + away < wanted:
-        missing = _count(wanted - len(ready) - away, "replica")
+        missing = _format_count(wanted - len(ready) - away, "replica")
         advice = f"the other replicas are serving; {why}"
         yield Problem("warning", f"{missing} of {wanted} not ready", advice, "serving")
     for replica in ready:
         if replica.status.last_error:
             text = f"Replica {replica.replica}: {replica.status.last_error}"
             yield Problem("warning", text, kind="following")
-    stale_s = _stale_s(job.status, ready)
+    stale_s = _max_staleness_s(job.status, ready)
     if stale_s is not None:
         yield Problem(
             "bad",
@@ -147,7 +149,7 @@ def of_replicas(job: JobSnapshot) -> Iterator[Problem]:
         )
 
 
-def served_during_hold(status: JobStatus, replicas: Sequence[ReplicaHeartbeat]) -> str:
+def describe_held_versions(status: JobStatus, replicas: Sequence[ReplicaHeartbeat]) -> str:
     """Describe the versions of the live model that the replicas report during the guard's hold."""
     epoch = 0 if status.guard is None else status.guard.epoch
     if epoch and is_own_model_live(status):
@@ -161,13 +163,13 @@ def served_during_hold(status: JobStatus, replicas: Sequence[ReplicaHeartbeat]) 
     }
     if not served:
         return "updates resume when the data is normal again"
-    text = f"replicas serve {first_reasons(sorted(served), ', ')}"
+    text = f"replicas serve {summarize_reasons(sorted(served), ', ')}"
     if epoch:
         return f"{text} until the data is normal again"
     return f"{text}; they have not all reverted, so they may serve updates from bad data"
 
 
-def _stale_s(status: JobStatus, ready: Sequence[ReplicaHeartbeat]) -> float | None:
+def _max_staleness_s(status: JobStatus, ready: Sequence[ReplicaHeartbeat]) -> float | None:
     """Return the age in seconds of the stalest replica's weights, or None if no replica is stale."""
     # If another model is promoted, the job's own weights are not served.
     if status.phase not in _PUBLISHING or not is_own_model_live(status):
@@ -175,18 +177,18 @@ def _stale_s(status: JobStatus, ready: Sequence[ReplicaHeartbeat]) -> float | No
     stale = [replica for replica in ready if (replica.status.age_s or 0.0) > _STALE_S]
     if status.phase == "finished":
         # After training ends, old weights are fine if they are the final ones.
-        stale = [replica for replica in stale if _lacks_epochs(replica, status)]
+        stale = [replica for replica in stale if _is_behind_shards(replica, status)]
     return max((replica.status.age_s or 0.0 for replica in stale), default=None)
 
 
-def _lacks_epochs(replica: ReplicaHeartbeat, status: JobStatus) -> bool:
+def _is_behind_shards(replica: ReplicaHeartbeat, status: JobStatus) -> bool:
     sealed = {shard.shard: shard.epoch for shard in status.shards}
     return any(epoch < sealed.get(shard, 0) for shard, epoch in enumerate(replica.status.epochs))
 
 
-def _count(number: int, noun: str) -> str:
+def _format_count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def listed(numbers: Sequence[int]) -> str:
+def format_numbers(numbers: Sequence[int]) -> str:
     return ", ".join(map(str, numbers))

@@ -20,7 +20,7 @@ class _Series(NamedTuple):
     generation: int | None
 
 
-class RisingCounters:
+class MonotonicCounters:
     """The work done since this process started, as the sum of each count's increases. Thread-safe."""
 
     def __init__(self) -> None:
@@ -29,19 +29,19 @@ class RisingCounters:
         # The families whose restored series have all been read, so that a new series holds only new work.
         self._complete: set[str] = set()
 
-    def of(self, family: Metric, job: JobSnapshot) -> Metric:
+    def make_monotonic(self, family: Metric, job: JobSnapshot) -> Metric:
         """Replace the values of a counter family, and return it. Other families do not change."""
         if family.type == "counter":
             with self._lock:
                 family.samples = [
-                    sample._replace(value=self._read(family.name, sample, job))
+                    sample._replace(value=self._accumulate(family.name, sample, job))
                     for sample in family.samples
                 ]
                 if job.status.phase != "starting":
                     self._complete.add(family.name)
         return family
 
-    def _read(self, family: str, sample: Sample, job: JobSnapshot) -> float:
+    def _accumulate(self, family: str, sample: Sample, job: JobSnapshot) -> float:
         key, count = (sample.name, *sample.labels.values()), sample.value
         status, last = job.status, self._series.get(key)
         if last is None:

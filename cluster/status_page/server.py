@@ -10,11 +10,11 @@ from prometheus_client import CollectorRegistry
 
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.listening import PortUnavailableError
-from trilith.base.rpc.tokens import Tokens
+from trilith.base.rpc.tokens import TokenChecker
 from trilith.base.rpc.web_server import WebServer
 from trilith.cluster.admin.errors import AdminStartError
 from trilith.cluster.status_page.app import StatusApp
-from trilith.cluster.status_page.document import document
+from trilith.cluster.status_page.document import status_json
 from trilith.cluster.status_page.history import EVERY_S, StatusHistory
 from trilith.cluster.status_page.metrics import JobMetrics
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.clock import Clock
-    from trilith.cluster.status_page.incidents import Incidents
+    from trilith.cluster.status_page.incidents import IncidentLog
     from trilith.cluster.status_page.snapshot import JobSnapshot
     from trilith.job.schema.operator_sections import StatusPageSection
     from trilith.serving.server.request_counts import RequestCounts
@@ -37,7 +37,7 @@ class StatusPage:
         self,
         plan: StatusPageSection,
         take: Callable[[], JobSnapshot],
-        incidents: Incidents,
+        incidents: IncidentLog,
         clock: Clock,
     ) -> None:
         """Start the server. Raises AdminStartError for a bad address, SpecError for bad TLS or tokens."""
@@ -47,17 +47,17 @@ class StatusPage:
         self._latest = take()
         registry = CollectorRegistry()
         registry.register(JobMetrics(lambda: self._latest))
-        tokens = Tokens(plan.tokens, clock) if plan.tokens else None
+        tokens = TokenChecker(plan.tokens, clock) if plan.tokens else None
         try:
             self._server = WebServer(
-                plan.host, plan.port, StatusApp(registry, self._document, tokens), plan.tls
+                plan.host, plan.port, StatusApp(registry, self._status_json, tokens), plan.tls
             )
         except PortUnavailableError as error:
             raise AdminStartError(f"the status page's address {error}") from error
         scheme = "http" if plan.tls is None else "https"
         self.url = f"{scheme}://{join_host_port(plan.host, self._server.port)}"
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._look, name="status-page", daemon=True)
+        self._thread = threading.Thread(target=self._sample_loop, name="status-page", daemon=True)
         self._thread.start()
 
     @property
@@ -70,7 +70,7 @@ class StatusPage:
         self._server.close()
         self._thread.join()
 
-    def _look(self) -> None:
+    def _sample_loop(self) -> None:
         while not self._closed.wait(EVERY_S):
             try:
                 self._latest = self._take()
@@ -79,5 +79,5 @@ class StatusPage:
                 # A failure of the page must not affect the job.
                 logger.exception("the status page could not read the job's state; retrying")
 
-    def _document(self, after_s: float, coarse: bool) -> bytes:  # the query's parameters
-        return document(self._latest, self._history, self._incidents, after_s, coarse=coarse)
+    def _status_json(self, after_s: float, coarse: bool) -> bytes:  # the query's parameters
+        return status_json(self._latest, self._history, self._incidents, after_s, coarse=coarse)

@@ -14,14 +14,14 @@ if TYPE_CHECKING:
     from trilith.cluster.status_page.snapshot import JobSnapshot
 
 
-def of_trainers(job: JobSnapshot) -> Iterator[Problem]:
+def trainer_problems(job: JobSnapshot) -> Iterator[Problem]:
     """Yield health problems of the served models that other jobs train, if they receive traffic."""
     for model in job.status.models:
         if model.name == job.status.job or (model.label != "live" and not model.share):
             continue
-        yield from _of_serving(job.status, model)
+        yield from _serving_problems(job.status, model)
         if model.trainer is not None:
-            yield from _of_trainer(job.status, model, model.trainer)
+            yield from _trainer_problems(job.status, model, model.trainer)
 
 
 def is_own_model_live(status: JobStatus) -> bool:
@@ -29,7 +29,7 @@ def is_own_model_live(status: JobStatus) -> bool:
     return not status.models or status.models[0].name == status.job
 
 
-def _of_serving(status: JobStatus, model: ServedModel) -> Iterator[Problem]:
+def _serving_problems(status: JobStatus, model: ServedModel) -> Iterator[Problem]:
     others = max((model.ready for model in status.models), default=0)
     if model.label == "live" and model.ready < others:
         yield Problem(
@@ -41,14 +41,18 @@ def _of_serving(status: JobStatus, model: ServedModel) -> Iterator[Problem]:
         )
     elif model.fault is not None:
         yield Problem(
-            "warning", f"{_named(model)} is not receiving updates: {model.fault}", kind="trainer"
+            "warning",
+            f"{_describe_model(model)} is not receiving updates: {model.fault}",
+            kind="trainer",
         )
 
 
-def _of_trainer(status: JobStatus, model: ServedModel, trainer: Trainer) -> Iterator[Problem]:
-    named, job = _named(model), f"the job {trainer.job}"
+def _trainer_problems(status: JobStatus, model: ServedModel, trainer: Trainer) -> Iterator[Problem]:
+    named, job = _describe_model(model), f"the job {trainer.job}"
     process = f"process {trainer.pid} on {trainer.host}"
-    silent = "" if trainer.silent_s is None else f" for {formatting.span(trainer.silent_s)}"
+    silent = (
+        "" if trainer.silent_s is None else f" for {formatting.format_elapsed(trainer.silent_s)}"
+    )
     start = f"start {trainer.job} again"
     if model.label == "live":
         start += f", or switch back with: trilith promote {status.job}"
@@ -62,7 +66,7 @@ def _of_trainer(status: JobStatus, model: ServedModel, trainer: Trainer) -> Iter
                 "trainer",
             )
         case "ended":
-            at = formatting.instant(trainer.ended_us)
+            at = formatting.format_timestamp(trainer.ended_us)
             text = f"{named} is no longer training: {job} ended at {at} UTC"
             yield Problem("warning", text, f"check its log; {start}", "trainer")
         case "silent":
@@ -84,7 +88,7 @@ def _of_trainer(status: JobStatus, model: ServedModel, trainer: Trainer) -> Iter
             yield Problem("warning", text, "check that this machine can reach the store", "trainer")
 
 
-def _named(model: ServedModel) -> str:
+def _describe_model(model: ServedModel) -> str:
     if model.label == "live":
         return f"The live model, {model.name},"
     return f"The challenger {model.name}, which serves {100 * model.share:.3g} % of the requests,"

@@ -118,6 +118,6 @@ class Block:
         return Cursor(self.epoch, self.generation)
 
     @property
-    def follows(self) -> Cursor:
+    def previous_cursor(self) -> Cursor:
         """The model version and fencing token that a reader must have to apply this incremental update."""
         return self.after or Cursor(self.epoch - 1, self.generation)

@@ -20,7 +20,7 @@ import xxhash
 
 from trilith.base.errors import CorruptBlockError, CorruptFileError, ForeignBlockError, ShapeError
 from trilith.ps.block.block import Block, DenseDelta, FilterDelta, TableDelta
-from trilith.ps.block.fields import Fields
+from trilith.ps.block.fields import FieldReader
 from trilith.ps.status import TableCounter
 
 if TYPE_CHECKING:
@@ -64,26 +64,26 @@ def encoded_parts(block: Block) -> Iterator[bytes | memoryview]:
     Any ShapeError is raised before the first piece.
     """
     header, arrays = _header_and_arrays(block)
-    body_bytes = sum(padded(array.nbytes) for array in arrays)
+    body_bytes = sum(padded_size(array.nbytes) for array in arrays)
     checksum = xxhash.xxh3_128()
     head = b"".join(
         (
-            _PRELUDE.pack(MAGIC, VERSION, _flags(block), len(header), body_bytes),
+            _PRELUDE.pack(MAGIC, VERSION, _block_flags(block), len(header), body_bytes),
             header,
-            padding(_PRELUDE.size + len(header)),
+            padding_bytes(_PRELUDE.size + len(header)),
         )
     )
     checksum.update(head)
     yield head
     for array in arrays:
-        for part in (_raw(array), padding(array.nbytes)):
+        for part in (_byte_view(array), padding_bytes(array.nbytes)):
             if len(part) > 0:
                 checksum.update(part)
                 yield part
     yield checksum.digest()
 
 
-def _flags(block: Block) -> int:
+def _block_flags(block: Block) -> int:
     return _PARTIAL if any(delta.indexes is not None for delta in block.dense.values()) else 0
 
 
@@ -93,19 +93,22 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
     for name, delta in sorted(block.tables.items()):
         tables.append([name, *_table_shape(name, delta)])
         arrays += [
-            _little(delta.fids, _U64),
-            _little(delta.last_seen_s, _U32),
-            _little(delta.weights, _F32),
-            _little(delta.state, _F32),
-            _little(delta.removed, _U64),
+            _to_little_endian(delta.fids, _U64),
+            _to_little_endian(delta.last_seen_s, _U32),
+            _to_little_endian(delta.weights, _F32),
+            _to_little_endian(delta.state, _F32),
+            _to_little_endian(delta.removed, _U64),
         ]
-    dense, flags = [], _flags(block)
+    dense, flags = [], _block_flags(block)
     for name, variable in sorted(block.dense.items()):
         entry = [name, list(variable.weights.shape), variable.state.size]
         dense.append([*entry, variable.indexes is not None] if flags else entry)
-        arrays += [_little(variable.weights, _F32), _little(variable.state, _F32)]
+        arrays += [
+            _to_little_endian(variable.weights, _F32),
+            _to_little_endian(variable.state, _F32),
+        ]
         if variable.indexes is not None:
-            arrays.append(_little(variable.indexes, _U32))
+            arrays.append(_to_little_endian(variable.indexes, _U32))
     filters = []
     for name, change in sorted(block.filters.items()):
         filters.append(
@@ -117,10 +120,10 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
                 change.keys,
                 change.period_start_s,
                 change.now_s,
-                _filter_lines(name, change),
+                _filter_line_count(name, change),
             ]
         )
-        arrays += [_little(change.lines, _U32), _little(change.cells, _BYTE)]
+        arrays += [_to_little_endian(change.lines, _U32), _to_little_endian(change.cells, _BYTE)]
     counters = [
         [name, t.rows_admitted, t.rows_expired, t.rows_evicted, t.occurrences_refused]
         for name, t in sorted(block.counters.items())
@@ -155,33 +158,35 @@ def decode_block(data: bytes | bytearray | memoryview) -> Block:
     Raises only CorruptBlockError for invalid bytes, or ForeignBlockError for another format version.
     """
     view = memoryview(data).cast("B").toreadonly()
-    return _decoded(lambda at, size: view[at : at + size], len(view), None)
+    return _decode_verified_block(lambda at, size: view[at : at + size], len(view), None)
 
 
 def decode_in_pieces(read: Read, size: int) -> tuple[Block, Pieces]:
     """Verify a block, and return its header and an iterator that reads its rows again, removals first."""
     skipped: list[Iterator[TableDelta]] = []
-    block = _decoded(read, size, skipped)
+    block = _decode_verified_block(read, size, skipped)
     tables = zip(block.tables, skipped, strict=True)
     return replace(block, tables={}), ((name, rows) for name, pieces in tables for rows in pieces)
 
 
-def _decoded(read: Read, size: int, skipped: list[Iterator[TableDelta]] | None) -> Block:
-    header, body_at, flags = _verified(read, size)
-    body = _Body(read, body_at, size - _CHECKSUM_BYTES - body_at, skipped)
+def _decode_verified_block(
+    read: Read, size: int, skipped: list[Iterator[TableDelta]] | None
+) -> Block:
+    header, body_at, flags = _verify_envelope(read, size)
+    body = _BodyReader(read, body_at, size - _CHECKSUM_BYTES - body_at, skipped)
     try:
-        return _read_block(_unpacked(header), body, flags)
+        return _read_block(_unpack_header(header), body, flags)
     except CorruptFileError as error:
-        raise _malformed(error.fault) from error
+        raise _header_error(error.fault) from error
 
 
-def _malformed(how: str) -> CorruptBlockError:
+def _header_error(how: str) -> CorruptBlockError:
     """Return the error for a header that passed its checksum and is still invalid."""
     return CorruptBlockError(f"block header is malformed: {how}")
 
 
 @dataclass(slots=True)
-class _Body:
+class _BodyReader:
     """A bounds-checked reader for the consecutive arrays in a block's body."""
 
     read: Read
@@ -191,7 +196,7 @@ class _Body:
     skipped: list[Iterator[TableDelta]] | None
     at: int = 0
 
-    def array(self, dtype: np.dtype[Any], *shape: int) -> npt.NDArray[Any]:
+    def read_array(self, dtype: np.dtype[Any], *shape: int) -> npt.NDArray[Any]:
         return self.column(dtype, n := math.prod(shape))(0, n).reshape(shape)
 
     def column(
@@ -200,23 +205,23 @@ class _Body:
         """Skip an array of n rows, and return a function that reads up to `count` rows from row `first`."""
         at, row_bytes = self.begin + self.at, math.prod(shape) * dtype.itemsize
         if (size := n * row_bytes) > self.size - self.at:
-            raise _malformed(
+            raise _header_error(
                 f"an array of {size} bytes at offset {self.at} overruns the body of {self.size} bytes"
             )
-        self.at += padded(size)
+        self.at += padded_size(size)
 
-        def rows(first: int, count: int) -> npt.NDArray[Any]:
+        def read_rows(first: int, count: int) -> npt.NDArray[Any]:
             count = min(count, n - first)
             data = (
                 self.read(at + first * row_bytes, count * row_bytes) if count * row_bytes else b""
             )
             return np.frombuffer(data, dtype).reshape(count, *shape)
 
-        return rows
+        return read_rows
 
     def finish(self) -> None:
         if self.at != self.size:
-            raise _malformed(
+            raise _header_error(
                 f"the arrays end at offset {self.at}, but the body ends at {self.size}"
             )
 
@@ -229,7 +234,7 @@ def checksums(read: Read, size: int) -> tuple[bytes, bytes]:
     return checksum.digest(), bytes(read(end, _CHECKSUM_BYTES))
 
 
-def _verified(read: Read, size: int) -> tuple[bytes | memoryview, int, int]:
+def _verify_envelope(read: Read, size: int) -> tuple[bytes | memoryview, int, int]:
     """Verify the magic number, version, length and checksum. Return the header, body offset and flags."""
     if size < _PRELUDE.size + _CHECKSUM_BYTES:
         raise CorruptBlockError(f"block is truncated: it has only {size} bytes")
@@ -241,7 +246,7 @@ def _verified(read: Read, size: int) -> tuple[bytes | memoryview, int, int]:
             f"block has format version {version} (flags {flags}), but this release reads version "
             f"{VERSION} (flags 0 or {_PARTIAL}); use the release that wrote it"
         )
-    body_at = padded(_PRELUDE.size + header_bytes)
+    body_at = padded_size(_PRELUDE.size + header_bytes)
     expected = body_at + body_bytes + _CHECKSUM_BYTES
     if size != expected:
         raise CorruptBlockError(f"block has {size} bytes, but its header declares {expected}")
@@ -253,86 +258,93 @@ def _verified(read: Read, size: int) -> tuple[bytes | memoryview, int, int]:
     return read(_PRELUDE.size, header_bytes), body_at, flags
 
 
-def _unpacked(header: bytes | memoryview) -> Fields:
+def _unpack_header(header: bytes | memoryview) -> FieldReader:
     try:
         fields = msgpack.unpackb(header, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
-        raise _malformed(f"the header is not msgpack ({error})") from error
-    return Fields("block", fields, "header", 17)
+        raise _header_error(f"the header is not msgpack ({error})") from error
+    return FieldReader("block", fields, "header", 17)
 
 
-def _read_block(header: Fields, body: _Body, flags: int) -> Block:
+def _read_block(header: FieldReader, body: _BodyReader, flags: int) -> Block:
     block = Block(
-        model=header.text(),
-        shard=header.integer(),
-        generation=header.integer(),
-        epoch=header.integer(),
-        base=header.flag(),
-        event_ts_us=header.time_us(),
-        sealed_us=header.time_us(),
-        ingest_us=header.optional_time_us(),
-        positions=header.numbers_by_name("positions"),
-        tables={name: _read_table(entry, body) for name, entry in header.named("tables", 5)},
+        model=header.read_str(),
+        shard=header.read_int(),
+        generation=header.read_int(),
+        epoch=header.read_int(),
+        base=header.read_bool(),
+        event_ts_us=header.read_time_us(),
+        sealed_us=header.read_time_us(),
+        ingest_us=header.read_optional_time_us(),
+        positions=header.read_ints_by_name("positions"),
+        tables={name: _read_table(entry, body) for name, entry in header.read_named("tables", 5)},
         dense={
             name: _read_dense(entry, body, flags)
-            for name, entry in header.named("dense", 4 if flags else 3)
+            for name, entry in header.read_named("dense", 4 if flags else 3)
         },
-        filters={name: _read_filter(entry, body) for name, entry in header.named("filters", 8)},
-        after=header.optional_cursor(),
-        owners=header.numbers_by_name("owners"),
+        filters={
+            name: _read_filter(entry, body) for name, entry in header.read_named("filters", 8)
+        },
+        after=header.read_optional_cursor(),
+        owners=header.read_ints_by_name("owners"),
         counters={
-            name: TableCounter(*(entry.integer() for _ in range(4)))
-            for name, entry in header.named("counters", 5)
+            name: TableCounter(*(entry.read_int() for _ in range(4)))
+            for name, entry in header.read_named("counters", 5)
         },
-        pushes_applied=header.integer(),
-        pushes_repeated=header.integer(),
+        pushes_applied=header.read_int(),
+        pushes_repeated=header.read_int(),
     )
     body.finish()
     return block
 
 
-def _read_table(entry: Fields, body: _Body) -> TableDelta:
-    rows = entry.integer(most=_MAX_ROWS)
-    width = entry.integer(most=_MAX_WIDTH)
-    state_width = entry.integer(most=_MAX_WIDTH)
-    removed = entry.integer(most=_MAX_ROWS)
+def _read_table(entry: FieldReader, body: _BodyReader) -> TableDelta:
+    rows = entry.read_int(most=_MAX_ROWS)
+    width = entry.read_int(most=_MAX_WIDTH)
+    state_width = entry.read_int(most=_MAX_WIDTH)
+    removed = entry.read_int(most=_MAX_ROWS)
     fids, seen_s = body.column(_U64, rows), body.column(_U32, rows)
     weights, state = body.column(_F32, rows, width), body.column(_F32, rows, state_width)
     gone = body.column(_U64, removed)
 
-    def piece(at: int, n: int, removals: npt.NDArray[Any]) -> TableDelta:
+    def read_piece(at: int, n: int, removals: npt.NDArray[Any]) -> TableDelta:
         return TableDelta(fids(at, n), seen_s(at, n), weights(at, n), state(at, n), removals)
 
-    def pieces() -> Iterator[TableDelta]:
+    def iter_pieces() -> Iterator[TableDelta]:
         step = PIECE_BYTES // (12 + 4 * (width + state_width)) + 1
-        yield from (piece(0, 0, gone(at, step)) for at in range(0, removed or 1, step))
-        yield from (piece(at, step, gone(0, 0)) for at in range(0, rows, step))
+        yield from (read_piece(0, 0, gone(at, step)) for at in range(0, removed or 1, step))
+        yield from (read_piece(at, step, gone(0, 0)) for at in range(0, rows, step))
 
     if body.skipped is None:
-        return piece(0, rows, gone(0, removed))
-    body.skipped.append(pieces())
-    return piece(0, 0, gone(0, 0))
+        return read_piece(0, rows, gone(0, removed))
+    body.skipped.append(iter_pieces())
+    return read_piece(0, 0, gone(0, 0))
 
 
-def _read_dense(entry: Fields, body: _Body, flags: int) -> DenseDelta:
-    extents = entry.inner("shape")
-    shape = [extents.integer(least=1) for _ in range(extents.length)]
+def _read_dense(entry: FieldReader, body: _BodyReader, flags: int) -> DenseDelta:
+    extents = entry.read_nested("shape")
+    shape = [extents.read_int(least=1) for _ in range(extents.length)]
     if len(shape) > _MAX_RANK:
-        raise _malformed(f"a dense variable has too many dimensions ({len(shape)})")
-    weights, state = body.array(_F32, *shape), body.array(_F32, n := entry.integer(most=_MAX_ROWS))
-    return DenseDelta(weights, state, body.array(_U32, n) if flags and entry.flag() else None)
+        raise _header_error(f"a dense variable has too many dimensions ({len(shape)})")
+    weights, state = (
+        body.read_array(_F32, *shape),
+        body.read_array(_F32, n := entry.read_int(most=_MAX_ROWS)),
+    )
+    return DenseDelta(
+        weights, state, body.read_array(_U32, n) if flags and entry.read_bool() else None
+    )
 
 
-def _read_filter(entry: Fields, body: _Body) -> FilterDelta:
+def _read_filter(entry: FieldReader, body: _BodyReader) -> FilterDelta:
     return FilterDelta(
-        wide=entry.flag(),
-        total_lines=entry.integer(),
-        period=entry.signed(),
-        keys=entry.signed(),
-        period_start_s=entry.signed(),
-        now_s=entry.signed(),
-        lines=body.array(_U32, n := entry.integer(most=_MAX_ROWS)),
-        cells=body.array(_BYTE, n, _FILTER_LINE_BYTES),
+        wide=entry.read_bool(),
+        total_lines=entry.read_int(),
+        period=entry.read_signed(),
+        keys=entry.read_signed(),
+        period_start_s=entry.read_signed(),
+        now_s=entry.read_signed(),
+        lines=body.read_array(_U32, n := entry.read_int(most=_MAX_ROWS)),
+        cells=body.read_array(_BYTE, n, _FILTER_LINE_BYTES),
     )
 
 
@@ -350,7 +362,7 @@ def _table_shape(name: str, delta: TableDelta) -> tuple[int, int, int, int]:
     return rows, delta.weights.shape[1], delta.state.shape[1], delta.removed.shape[0]
 
 
-def _filter_lines(name: str, change: FilterDelta) -> int:
+def _filter_line_count(name: str, change: FilterDelta) -> int:
     n = change.lines.shape[0] if change.lines.ndim == 1 else -1
     if change.cells.shape != (n, _FILTER_LINE_BYTES):
         raise ShapeError(
@@ -360,7 +372,7 @@ def _filter_lines(name: str, change: FilterDelta) -> int:
     return n
 
 
-def _little(array: npt.NDArray[Any], dtype: np.dtype[Any]) -> npt.NDArray[Any]:
+def _to_little_endian(array: npt.NDArray[Any], dtype: np.dtype[Any]) -> npt.NDArray[Any]:
     if array.dtype != dtype:
         raise ShapeError(
             f"cannot serialize a block: an array must be {dtype.name}, not {array.dtype.name}"
@@ -368,13 +380,13 @@ def _little(array: npt.NDArray[Any], dtype: np.dtype[Any]) -> npt.NDArray[Any]:
     return np.ascontiguousarray(array, dtype=dtype)
 
 
-def _raw(array: npt.NDArray[Any]) -> memoryview:
+def _byte_view(array: npt.NDArray[Any]) -> memoryview:
     return array.reshape(-1).view(_BYTE).data
 
 
-def padded(size: int) -> int:
+def padded_size(size: int) -> int:
     return -(-size // _ALIGNMENT) * _ALIGNMENT
 
 
-def padding(size: int) -> bytes:
-    return bytes(padded(size) - size)
+def padding_bytes(size: int) -> bytes:
+    return bytes(padded_size(size) - size)

@@ -16,103 +16,108 @@ _LEAST = -(1 << 63)
 _MOST = (1 << 63) - 1
 
 
-class Fields:
+class FieldReader:
     """A reader of one list's fields in order. Its methods raise CorruptFileError for invalid fields."""
 
     def __init__(self, name: str, found: object, what: str, length: int | None = None) -> None:
         self._name = name
         self._what = what
         if not isinstance(found, list) or (length is not None and len(found) != length):
-            raise self.malformed(f"is not a list{'' if length is None else f' of {length}'}")
-        self._left = iter(found)
+            raise self.corruption_error(f"is not a list{'' if length is None else f' of {length}'}")
+        self._remaining = iter(found)
         self.length = len(found)
 
-    def malformed(self, how: str) -> CorruptFileError:
+    def corruption_error(self, how: str) -> CorruptFileError:
         """Build a CorruptFileError about this list. `how` describes the problem, such as "has no shards"."""
         return CorruptFileError(self._name, f"{self._what} {how}")
 
-    def text(self) -> str:
+    def read_str(self) -> str:
         return self._take_typed(str, "a string")
 
-    def octets(self) -> bytes:
+    def read_bytes(self) -> bytes:
         return self._take_typed(bytes, "bytes")
 
-    def flag(self) -> bool:
+    def read_bool(self) -> bool:
         return self._take_typed(bool, "true or false")
 
-    def optional_text(self) -> str | None:
-        found = self.take()
-        return None if found is None else Fields(self._name, [found], self._what).text()
+    def read_optional_str(self) -> str | None:
+        found = self.read_field()
+        return None if found is None else FieldReader(self._name, [found], self._what).read_str()
 
-    def integer(self, least: int = 0, most: int = _MOST) -> int:
+    def read_int(self, least: int = 0, most: int = _MOST) -> int:
         """Read an integer between `least` and `most`, inclusive."""
-        found = self.take()
+        found = self.read_field()
         if type(found) is not int or not least <= found <= most:
-            raise self.malformed(
+            raise self.corruption_error(
                 f"has a field with value {found!r:.40}, expected an integer from {least} to {most}"
             )
         return found
 
-    def optional_integer(self) -> int | None:
-        found = self.take()
-        return None if found is None else Fields(self._name, [found], self._what).integer()
+    def read_optional_int(self) -> int | None:
+        found = self.read_field()
+        return None if found is None else FieldReader(self._name, [found], self._what).read_int()
 
-    def signed(self) -> int:
-        return self.integer(least=_LEAST)
+    def read_signed(self) -> int:
+        return self.read_int(least=_LEAST)
 
-    def time_us(self) -> int:
+    def read_time_us(self) -> int:
         """Read a time in microseconds since the Unix epoch, which may be negative."""
-        return self.signed()
+        return self.read_signed()
 
-    def optional_time_us(self) -> int | None:
-        found = self.take()
-        return None if found is None else Fields(self._name, [found], self._what).signed()
+    def read_optional_time_us(self) -> int | None:
+        found = self.read_field()
+        return None if found is None else FieldReader(self._name, [found], self._what).read_signed()
 
-    def cursor(self) -> Cursor:
+    def read_cursor(self) -> Cursor:
         """Read the next two fields, a model version and a fencing token, as a Cursor."""
-        return Cursor(self.integer(), self.integer())
+        return Cursor(self.read_int(), self.read_int())
 
-    def optional_cursor(self) -> Cursor | None:
+    def read_optional_cursor(self) -> Cursor | None:
         """Read a [model version, fencing token] pair as a Cursor, or return None if the field is null."""
-        found = self.take()
-        return None if found is None else Fields(self._name, found, "cursor", 2).cursor()
+        found = self.read_field()
+        return None if found is None else FieldReader(self._name, found, "cursor", 2).read_cursor()
 
-    def inner(self, what: str, length: int | None = None) -> Fields:
-        return Fields(self._name, self.take(), what, length)
+    def read_nested(self, what: str, length: int | None = None) -> FieldReader:
+        return FieldReader(self._name, self.read_field(), what, length)
 
-    def optional_inner(self, what: str) -> Fields | None:
-        found = self.take()
-        return None if found is None else Fields(self._name, found, what)
+    def read_optional_nested(self, what: str) -> FieldReader | None:
+        found = self.read_field()
+        return None if found is None else FieldReader(self._name, found, what)
 
-    def entries(self, what: str, length: int | None) -> Iterator[Fields]:
+    def read_entries(self, what: str, length: int | None) -> Iterator[FieldReader]:
         """Read a list of lists, each of which must have `length` fields unless that is None."""
-        return (Fields(self._name, entry, what, length) for entry in self.inner(what)._left)  # noqa: SLF001
+        return (
+            FieldReader(self._name, entry, what, length)
+            for entry in self.read_nested(what)._remaining
+        )  # noqa: SLF001
 
-    def named(self, what: str, length: int | None) -> Iterator[tuple[str, Fields]]:
+    def read_named(self, what: str, length: int | None) -> Iterator[tuple[str, FieldReader]]:
         """Yield (name, entry) for a list of entries that each start with a name. Names must strictly ascend."""
         last: str | None = None
-        for entry in self.entries(what, length):
-            name = entry.text()
+        for entry in self.read_entries(what, length):
+            name = entry.read_str()
             if last is not None and name <= last:
-                raise self.malformed(
+                raise self.corruption_error(
                     f"lists {what} {name!r} after {last!r}, but names must be sorted and unique"
                 )
             last = name
             yield name, entry
 
-    def numbers_by_name(self, what: str) -> dict[str, int]:
+    def read_ints_by_name(self, what: str) -> dict[str, int]:
         """Read a sorted list of [name, integer] pairs."""
-        return {name: entry.integer() for name, entry in self.named(what, 2)}
+        return {name: entry.read_int() for name, entry in self.read_named(what, 2)}
 
-    def take(self) -> object:
+    def read_field(self) -> object:
         """Read the next field without validating it."""
         try:
-            return next(self._left)
+            return next(self._remaining)
         except StopIteration:
-            raise self.malformed(f"ends after only {self.length} fields") from None
+            raise self.corruption_error(f"ends after only {self.length} fields") from None
 
     def _take_typed(self, kind: type[T], expected: str) -> T:
-        found = self.take()
+        found = self.read_field()
         if not isinstance(found, kind):
-            raise self.malformed(f"has a field of type {type(found).__name__}, expected {expected}")
+            raise self.corruption_error(
+                f"has a field of type {type(found).__name__}, expected {expected}"
+            )
         return found

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 _PERIOD_BYTES = 8
 
 
-def header_of(block: Block) -> Block:
+def block_header(block: Block) -> Block:
     """Return the header of a model update: a copy of the update without its table rows."""
     return replace(block, tables={})
 
 
-def fold(before: Block | None, block: Block, *, at: Cursor | None = None) -> Block:
+def fold_header(before: Block | None, block: Block, *, at: Cursor | None = None) -> Block:
     """Merge an incremental update's header into the accumulated header `before`, and return the result.
 
     The update's stream offsets, partition owners, clocks, counters, dense variables and admission counts
@@ -38,28 +38,28 @@ def fold(before: Block | None, block: Block, *, at: Cursor | None = None) -> Blo
             f"cannot merge {'a base snapshot' if block.base else 'an update'} of shard {block.shard}; "
             "only consecutive incremental updates of one shard can be merged"
         )
-    if cursor is not None and block.follows != cursor:
+    if cursor is not None and block.previous_cursor != cursor:
         raise BlockGapError(block.shard, cursor.epoch + 1, block.epoch)
     if before is None:
-        return header_of(block)
+        return block_header(block)
     # The freshness of a base is that of its newest block.
     read_us = (None if before.base else before.ingest_us, block.ingest_us)
     filters = {**before.filters}
     for name, change in block.filters.items():
-        filters[name] = merged_filter(filters.get(name), change, counting_only=before.base)
+        filters[name] = merge_filter_deltas(filters.get(name), change, counting_only=before.base)
     return replace(
         block,
         base=before.base,
-        after=None if before.base else before.follows,
+        after=None if before.base else before.previous_cursor,
         ingest_us=min((us for us in read_us if us is not None), default=None),
         tables={},
-        dense={**before.dense, **dense_after(before.dense, block.dense)},
+        dense={**before.dense, **merge_dense_deltas(before.dense, block.dense)},
         filters=filters,
         counters={**before.counters, **block.counters},
     )
 
 
-def dense_after(
+def merge_dense_deltas(
     before: Mapping[str, DenseDelta], changes: Mapping[str, DenseDelta]
 ) -> dict[str, DenseDelta]:
     """Return changed dense variables, with partial states merged into the earlier ones. Raises ShapeError."""
@@ -79,18 +79,18 @@ def dense_after(
     return merged
 
 
-def as_base(folded: Block) -> Block:
+def to_base_header(folded: Block) -> Block:
     """Convert the merged headers of all of a shard's model updates into the header of a base snapshot."""
-    filters = {name: _counting(change) for name, change in folded.filters.items()}
+    filters = {name: _keep_active_lines(change) for name, change in folded.filters.items()}
     return replace(folded, base=True, after=None, tables={}, filters=filters)
 
 
 def fold_onto_base(base: Block | None, block: Block) -> Block:
     """Merge a model update's header into a base snapshot's. `base` is None for the shard's first update."""
-    return as_base(fold(None, block)) if base is None else fold(base, block)
+    return to_base_header(fold_header(None, block)) if base is None else fold_header(base, block)
 
 
-def merged_filter(
+def merge_filter_deltas(
     before: FilterDelta | None, change: FilterDelta, *, counting_only: bool
 ) -> FilterDelta:
     """Merge two updates of an admission filter, which counts how often new feature IDs have occurred.
@@ -100,7 +100,7 @@ def merged_filter(
     """
     shape = (change.wide, change.total_lines)
     if before is None or (before.wide, before.total_lines) != shape:
-        return _counting(change) if counting_only else change
+        return _keep_active_lines(change) if counting_only else change
     kept = ~np.isin(before.lines, change.lines, assume_unique=True)
     lines = np.concatenate([before.lines[kept], change.lines])
     order = np.argsort(lines, kind="stable")
@@ -109,10 +109,10 @@ def merged_filter(
         lines=lines[order],
         cells=np.concatenate([before.cells[kept], change.cells])[order],
     )
-    return _counting(merged) if counting_only else merged
+    return _keep_active_lines(merged) if counting_only else merged
 
 
-def _counting(change: FilterDelta) -> FilterDelta:
+def _keep_active_lines(change: FilterDelta) -> FilterDelta:
     periods = np.ascontiguousarray(change.cells[:, :_PERIOD_BYTES]).view("<i8")[:, 0]
     counting = (periods > 0) & (periods >= change.period - 1)
     if counting.all():

@@ -83,9 +83,11 @@ class BlockLog:
                         f"{block.generation}, because that leader has been replaced by generation "
                         f"{newest.generation}"
                     )
-                if block.follows != newest.cursor:
+                if block.previous_cursor != newest.cursor:
                     if block.generation == newest.generation:
-                        raise BlockGapError(block.shard, newest.epoch + 1, block.follows.epoch + 1)
+                        raise BlockGapError(
+                            block.shard, newest.epoch + 1, block.previous_cursor.epoch + 1
+                        )
                     self._blocks.clear()
                     self.size_bytes = 0
             size = block_bytes(block)
@@ -104,11 +106,11 @@ class BlockLog:
         from another version. In both cases, the reader must reload a full snapshot.
         """
         with self._changed:
-            if not self._has_news(after):
+            if not self._has_newer_block(after):
                 return []
             # Search from the newest block, because readers are seldom far behind.
             for first in range(len(self._blocks) - 1, -1, -1):
-                if self._blocks[first][0].follows == after:
+                if self._blocks[first][0].previous_cursor == after:
                     return [block for block, _ in islice(self._blocks, first, first + limit)]
             oldest, newest = self._blocks[0][0], self._blocks[-1][0]
             if after.generation != newest.generation:
@@ -127,12 +129,14 @@ class BlockLog:
         unless: A condition that ends the wait early. It is checked after each wake().
         """
 
-        def is_over() -> bool:
+        def should_stop_waiting() -> bool:
             return self._closed or (unless is not None and unless())
 
         with self._changed:
-            self._changed.wait_for(lambda: is_over() or self._has_news(after), timeout_s)
-            return self._has_news(after)
+            self._changed.wait_for(
+                lambda: should_stop_waiting() or self._has_newer_block(after), timeout_s
+            )
+            return self._has_newer_block(after)
 
     def wake(self) -> None:
         """Make all waiting readers recheck their conditions."""
@@ -145,7 +149,7 @@ class BlockLog:
             self._closed = True
             self._changed.notify_all()
 
-    def _has_news(self, after: Cursor) -> bool:
+    def _has_newer_block(self, after: Cursor) -> bool:
         if not self._blocks:
             return False
         newest = self._blocks[-1][0]

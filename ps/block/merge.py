@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from trilith.base.errors import ForeignBlockError, ShapeError, SpecError
 from trilith.ps.block.block import Block, TableDelta
-from trilith.ps.block.header import fold
+from trilith.ps.block.header import fold_header
 from trilith.ps.kernels import merge
 from trilith.ps.kernels.routing import BUCKETS, group_by_shard
 
@@ -51,7 +51,7 @@ class ChangeSet:
         self.first_bucket = first_bucket
         self.end_bucket = end_bucket
         self._expected = expected
-        self._n = 0
+        self._count = 0
         self._grouped: tuple[I64, I64] | None = None
         self._index: I32 = new_index(_FIRST_ENTRIES)
         self._index.fill(-1)
@@ -62,9 +62,9 @@ class ChangeSet:
         self.state: F32 = np.empty(_FIRST_ENTRIES * state_width, dtype=np.float32)
 
     def __len__(self) -> int:
-        return self._n
+        return self._count
 
-    def absorb(self, change: TableDelta) -> None:
+    def merge_newer(self, change: TableDelta) -> None:
         """Add newer changes to the set, applying removals before updated rows. Raises ShapeError."""
         if self.width and (change.weights.shape[1], change.state.shape[1]) != (
             self.width,
@@ -75,43 +75,43 @@ class ChangeSet:
                 f"state values with rows of {self.width} and {self.state_width}"
             )
         self._grouped = None
-        self._make_room(change.fids.size + change.removed.size)
-        self._n = int(
-            merge.absorb(
+        self._ensure_capacity(change.fids.size + change.removed.size)
+        self._count = int(
+            merge.merge_into_change_set(
                 self._index,
                 self.fids,
                 self.kinds,
                 self.last_seen_s,
                 self.weights,
                 self.state,
-                self._n,
+                self._count,
                 self.width,
                 self.state_width,
-                _for_reading(change.removed),
-                _for_reading(change.fids),
-                _for_reading(change.last_seen_s),
-                _for_reading(change.weights).reshape(-1),
-                _for_reading(change.state).reshape(-1),
+                _read_only_view(change.removed),
+                _read_only_view(change.fids),
+                _read_only_view(change.last_seen_s),
+                _read_only_view(change.weights).reshape(-1),
+                _read_only_view(change.state).reshape(-1),
                 self.first_bucket,
                 self.end_bucket,
             )
         )
 
-    def by_bucket(self) -> tuple[I64, I64]:
+    def group_by_bucket(self) -> tuple[I64, I64]:
         """Return the indices of the changes sorted by hash bucket, and each bucket's start (int64[1025])."""
         if self._grouped is not None:
             return self._grouped
-        order = np.empty(self._n, dtype=np.int64)
+        order = np.empty(self._count, dtype=np.int64)
         starts = np.zeros(BUCKETS + 2, dtype=np.int64)
         every_bucket = np.arange(BUCKETS, dtype=np.uint16)
-        grouped = np.empty(self._n, dtype=np.uint64)
-        group_by_shard(self.fids[: self._n], every_bucket, order, grouped, starts)
+        grouped = np.empty(self._count, dtype=np.uint64)
+        group_by_shard(self.fids[: self._count], every_bucket, order, grouped, starts)
         self._grouped = order, starts[: BUCKETS + 1]
         return self._grouped
 
-    def merged(self) -> TableDelta:
+    def to_delta(self) -> TableDelta:
         """Return the accumulated changes as one update: the newest rows, and the removed feature IDs."""
-        n = self._n
+        n = self._count
         gone = self.kinds[:n] == merge.REMOVED
         rows: slice | npt.NDArray[np.bool_] = ~gone if gone.any() else slice(0, n)
         return TableDelta(
@@ -122,15 +122,15 @@ class ChangeSet:
             removed=self.fids[:n][gone],
         )
 
-    def _make_room(self, more: int) -> None:
-        needed = self._n + more
+    def _ensure_capacity(self, more: int) -> None:
+        needed = self._count + more
         if needed > _MAX_ENTRIES:
             raise ShapeError(
                 f"too many changes to one table to merge at once ({needed:,}); use a smaller bucket range"
             )
         if self._index.size < 2 * needed:
             self._index = new_index(needed)
-            merge.fill_index(self._index, self.fids, self._n)
+            merge.fill_index(self._index, self.fids, self._count)
         if needed <= self.fids.size:
             return
         size = max(needed, self.fids.size * 3 // 2, min(self._expected, _GROWTH * needed))
@@ -143,7 +143,7 @@ class ChangeSet:
         ):
             old = getattr(self, name)
             new = np.empty(size * width, dtype=old.dtype)
-            new[: self._n * width] = old[: self._n * width]
+            new[: self._count * width] = old[: self._count * width]
             setattr(self, name, new)
 
 
@@ -163,7 +163,7 @@ def entry_bytes(width: int, state_width: int) -> int:
     return 8 + 1 + 4 + 4 * (width + state_width) + _INDEX_BYTES_PER_ENTRY
 
 
-def _for_reading(array: A) -> A:
+def _read_only_view(array: A) -> A:
     """Return a contiguous, read-only view of the array, copying only if necessary.
 
     Numba treats read-only arrays as a separate type, so this keeps the kernel to one signature.
@@ -184,13 +184,13 @@ def merge_blocks(blocks: Sequence[Block]) -> Block:
     if not blocks:
         raise SpecError("no blocks to merge; pass at least one")
     first = blocks[0]
-    header = fold(None, first)
+    header = fold_header(None, first)
     if len(blocks) == 1:
         return first
     changes: dict[str, list[TableDelta]] = {}
     for block in blocks:
         if block is not first:
-            header = fold(header, block)
+            header = fold_header(header, block)
         if block.model != first.model:
             raise ForeignBlockError(
                 f"cannot merge the updates of two different models, {first.model} and {block.model}; "
@@ -198,11 +198,11 @@ def merge_blocks(blocks: Sequence[Block]) -> Block:
             )
         for name, change in block.tables.items():
             changes.setdefault(name, []).append(change)
-    tables = {name: _merged_rows(parts) for name, parts in sorted(changes.items())}
-    return replace(header, after=first.follows, tables=tables)
+    tables = {name: _merge_table_deltas(parts) for name, parts in sorted(changes.items())}
+    return replace(header, after=first.previous_cursor, tables=tables)
 
 
-def _merged_rows(parts: Sequence[TableDelta]) -> TableDelta:
+def _merge_table_deltas(parts: Sequence[TableDelta]) -> TableDelta:
     filled = [part for part in parts if part.fids.size or part.removed.size]
     if len(filled) == 1 and filled[0].fids.size + filled[0].removed.size > _FIRST_ENTRIES:
         # Do not copy a large update among empty ones, such as a rollback.
@@ -210,8 +210,8 @@ def _merged_rows(parts: Sequence[TableDelta]) -> TableDelta:
     expected = sum(part.fids.size + part.removed.size for part in parts)
     changes = ChangeSet(parts[0].weights.shape[1], parts[0].state.shape[1], expected=expected)
     for part in parts:
-        changes.absorb(part)
-    rows = changes.merged()
+        changes.merge_newer(part)
+    rows = changes.to_delta()
     for array in (rows.fids, rows.last_seen_s, rows.weights, rows.state, rows.removed):
         array.setflags(write=False)
     return rows

@@ -5,7 +5,7 @@ Interface: `spec.DenseSpec`, `store.DenseStore` and `slices`.
 
 from typing import TYPE_CHECKING
 
-from trilith._moved import forward
+from trilith._moved import make_forwarding_getattr
 
 if not TYPE_CHECKING:
-    __getattr__ = forward(__name__, "trilith.ps.dense.store")
+    __getattr__ = make_forwarding_getattr(__name__, "trilith.ps.dense.store")

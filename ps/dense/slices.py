@@ -44,16 +44,16 @@ class Slice(NamedTuple):
         return f"{self.name}[{self.shard}/{self.shards} of {'x'.join(map(str, self.shape))}]"
 
     @property
-    def elements(self) -> slice:
+    def flat_range(self) -> slice:
         """The slice's range in the flattened variable."""
         size = math.prod(self.shape)
         return slice(size * self.shard // self.shards, size * (self.shard + 1) // self.shards)
 
-    def cut(self, whole: DenseDelta) -> DenseDelta:
+    def copy_from(self, whole: DenseDelta) -> DenseDelta:
         """Copy this slice's weights and optimizer state out of the whole variable."""
-        by_element, shared = _state_of(whole)
-        state = np.concatenate([*by_element[:, self.elements], shared])
-        return DenseDelta(whole.weights.reshape(-1)[self.elements].copy(), state)
+        by_element, shared = _split_optimizer_state(whole)
+        state = np.concatenate([*by_element[:, self.flat_range], shared])
+        return DenseDelta(whole.weights.reshape(-1)[self.flat_range].copy(), state)
 
 
 def is_large(size: int) -> bool:
@@ -67,7 +67,7 @@ def is_sliced(size: int, optimizer: Optimizer) -> bool:
 
 
 @lru_cache(maxsize=1 << 16)
-def slice_of(key: str) -> Slice | None:
+def parse_slice_key(key: str) -> Slice | None:
     """Parse the key of a slice. Return None for the name of a whole variable."""
     found = _KEY.fullmatch(key)
     if found is None:
@@ -75,9 +75,9 @@ def slice_of(key: str) -> Slice | None:
     return Slice(found[1], tuple(map(int, found[4].split("x"))), int(found[2]), int(found[3]))
 
 
-def name_of(key: str) -> str:
+def variable_name(key: str) -> str:
     """Return a dense variable's name, given the key of the variable or of one of its slices."""
-    found = slice_of(key)
+    found = parse_slice_key(key)
     return key if found is None else found.name
 
 
@@ -89,7 +89,7 @@ def split_deltas(
     for name, value in whole.items():
         if name in sliced and shards > 1:
             slices = (Slice(name, value.weights.shape, shard, shards) for shard in range(shards))
-            held.update({piece.key: piece.cut(value) for piece in slices})
+            held.update({piece.key: piece.copy_from(value) for piece in slices})
         else:
             held[name] = value
     return held
@@ -97,9 +97,9 @@ def split_deltas(
 
 def join_deltas(held: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
     """Return whole variables with their optimizer state. A variable that lacks a slice is left out."""
-    whole, sliced = _grouped(held)
+    whole, sliced = _group_slices(held)
     for name, (shape, slices) in sliced.items():
-        by_element, shared = zip(*map(_state_of, slices), strict=True)
+        by_element, shared = zip(*map(_split_optimizer_state, slices), strict=True)
         whole[name] = DenseDelta(
             np.concatenate([piece.weights for piece in slices]).reshape(shape),
             np.append(np.concatenate(by_element, axis=1), shared[0]),
@@ -109,13 +109,13 @@ def join_deltas(held: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
 
 def join_weights(held: Mapping[str, F32]) -> dict[str, F32]:
     """Return the weights of whole variables. A variable that lacks a slice is left out."""
-    whole, sliced = _grouped(held)
+    whole, sliced = _group_slices(held)
     for name, (shape, slices) in sliced.items():
         whole[name] = np.concatenate(slices).reshape(shape)
     return whole
 
 
-def join_on_read(held: Mapping[str, F32], before: Mapping[str, F32]) -> Mapping[str, F32]:
+def join_lazily(held: Mapping[str, F32], before: Mapping[str, F32]) -> Mapping[str, F32]:
     """Return a mapping of dense weights that reassembles each variable from its slices on first access.
 
     Reassembling lazily avoids one copy of the variable for each shard's update.
@@ -123,26 +123,26 @@ def join_on_read(held: Mapping[str, F32], before: Mapping[str, F32]) -> Mapping[
     before: The previous result. A variable keeps its previous array if its slices are unchanged or
         incomplete.
     """
-    whole, sliced = _grouped(held)
-    incomplete = {name_of(key) for key in held} - whole.keys() - sliced.keys()
+    whole, sliced = _group_slices(held)
+    incomplete = {variable_name(key) for key in held} - whole.keys() - sliced.keys()
     if not sliced and not incomplete:
         return whole
-    earlier = before.variables if isinstance(before, _JoinedOnRead) else before
-    variables: dict[str, F32 | _Unjoined] = {
+    earlier = before.variables if isinstance(before, _LazyJoinedWeights) else before
+    variables: dict[str, F32 | _PendingSlices] = {
         **whole,
         **{name: earlier[name] for name in incomplete if name in earlier},
     }
     for name, (shape, slices) in sliced.items():
         known = earlier.get(name)
-        if isinstance(known, _Unjoined) and [*map(id, known.slices)] == [*map(id, slices)]:
+        if isinstance(known, _PendingSlices) and [*map(id, known.slices)] == [*map(id, slices)]:
             variables[name] = known
         else:
-            variables[name] = _Unjoined(shape, slices)
-    return _JoinedOnRead(variables)
+            variables[name] = _PendingSlices(shape, slices)
+    return _LazyJoinedWeights(variables)
 
 
 @dataclass(slots=True)
-class _Unjoined:
+class _PendingSlices:
     """The slices of one variable, and the whole variable once it has been read."""
 
     shape: tuple[int, ...]
@@ -150,15 +150,15 @@ class _Unjoined:
     whole: F32 | None = None
 
 
-class _JoinedOnRead(Mapping[str, F32]):
+class _LazyJoinedWeights(Mapping[str, F32]):
     """A thread-safe mapping of dense variables by name, each reassembled from its slices on first access."""
 
-    def __init__(self, variables: Mapping[str, F32 | _Unjoined]) -> None:
+    def __init__(self, variables: Mapping[str, F32 | _PendingSlices]) -> None:
         self.variables = variables
 
     def __getitem__(self, name: str) -> F32:
         found = self.variables[name]
-        if not isinstance(found, _Unjoined):
+        if not isinstance(found, _PendingSlices):
             return found
         if found.whole is None:
             found.whole = np.concatenate(found.slices).reshape(found.shape)
@@ -174,14 +174,14 @@ class _JoinedOnRead(Mapping[str, F32]):
         return len(self.variables)
 
 
-def _grouped(
+def _group_slices(
     held: Mapping[str, T],
 ) -> tuple[dict[str, T], dict[str, tuple[tuple[int, ...], list[T]]]]:
     """Split `held` into unsliced variables and complete sliced ones, each as (shape, slices in order)."""
     whole: dict[str, T] = {}
     found: dict[tuple[str, tuple[int, ...], int], dict[int, T]] = {}
     for key, value in held.items():
-        piece = slice_of(key)
+        piece = parse_slice_key(key)
         if piece is None:
             whole[key] = value
         else:
@@ -193,7 +193,7 @@ def _grouped(
     }
 
 
-def _state_of(value: DenseDelta) -> tuple[F32, F32]:
+def _split_optimizer_state(value: DenseDelta) -> tuple[F32, F32]:
     """Split optimizer state into per-element values, float32[k, size], and shared values."""
     size = value.weights.size
     k = value.state.size // size

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
-from trilith.ps.dense.slices import slice_of
+from trilith.ps.dense.slices import parse_slice_key
 from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class DenseSpec:
     def __post_init__(self) -> None:
         if not self.name:
             raise SpecError("a dense variable has an empty name; give it a name")
-        if slice_of(self.name) is not None:
+        if parse_slice_key(self.name) is not None:
             raise SpecError(
                 f"the name of dense variable {self.name!r} has the format reserved for slices; rename it"
             )

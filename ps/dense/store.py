@@ -13,7 +13,7 @@ from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.block.block import DenseDelta, check_indexes
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.gradients import check_push
-from trilith.ps.kernels.dense import apply_variable, init_variable
+from trilith.ps.kernels.dense import init_variable, step_dense_variable
 from trilith.ps.messages import WITH_STATE
 from trilith.ps.optimizers import RunningMean, SampleMerger
 from trilith.ps.optimizers.initial_state import initial_state
@@ -47,8 +47,8 @@ class _Variable:
 
     def __init__(self, spec: DenseSpec, seed: int) -> None:
         self.spec = spec
-        self.hyper = spec.optimizer.hyper()
-        self.example_hyper = spec.optimizer.per_example().hyper()
+        self.hyper = spec.optimizer.hyperparameters()
+        self.example_hyper = spec.optimizer.for_per_example_updates().hyperparameters()
         self.words: F32 = np.zeros(
             spec.size + spec.optimizer.state_width(spec.size), dtype=np.float32
         )
@@ -82,7 +82,7 @@ class _Variable:
     def state(self) -> F32:
         return self.words[self.spec.size :]
 
-    def joined(self, grad: F32, origin: Origin, version: int) -> F32:
+    def average(self, grad: F32, origin: Origin, version: int) -> F32:
         """Return a worker's gradient, averaged with gradients that others computed concurrently (ADR 0070).
 
         If the worker read its weights before the latest optimizer step, that step is undone first.
@@ -97,12 +97,12 @@ class _Variable:
         mean: F32 = step.total / np.float32(max(step.weight, 1.0))
         return mean
 
-    def delta(self) -> DenseDelta:
+    def to_delta(self) -> DenseDelta:
         return DenseDelta(weights=self.weights.copy(), state=self.state.copy())
 
     def seal(self) -> DenseDelta:
         """Return the variable's value. Of a state that buffers samples, return only the changes if they are few."""
-        delta, before = self.delta(), self.sealed
+        delta, before = self.to_delta(), self.sealed
         self.moved = False
         if isinstance(self.spec.optimizer, SampleMerger):
             self.sealed = delta.state
@@ -119,7 +119,7 @@ def _new_variable(spec: DenseSpec, seed: int) -> _Variable:
     whole = _Variable(spec, seed)
     if spec.held is None:
         return whole
-    begun = spec.held.cut(DenseDelta(whole.weights, whole.state))
+    begun = spec.held.copy_from(DenseDelta(whole.weights, whole.state))
     part = _Variable(DenseSpec(spec.name, begun.weights.shape, spec.optimizer), seed)
     np.concatenate([begun.weights, begun.state], out=part.words)
     return part
@@ -135,21 +135,21 @@ class DenseStore:
                 raise SpecError(f"two dense variables are named {spec.name!r}; rename one")
             self._variables[spec.key] = _new_variable(spec, seed)
 
-    def include(self, other: DenseStore) -> None:
+    def share_variables_of(self, other: DenseStore) -> None:
         """Share the variables of another shard, so that training this store changes them."""
         self._variables |= other._variables
 
     def __contains__(self, name: str) -> bool:
         return name in self._variables
 
-    def values(self, names: Iterable[str] | None = None) -> dict[str, F32]:
+    def copy_weights(self, names: Iterable[str] | None = None) -> dict[str, F32]:
         """Return a copy of the weights of the named variables, by default all."""
         wanted = self._variables if names is None else names
-        return {name: self._known(name).weights.copy() for name in wanted}
+        return {name: self._get_variable(name).weights.copy() for name in wanted}
 
-    def words(self, name: str) -> F32:
+    def storage_view(self, name: str) -> F32:
         """Return a view of a variable's weights and optimizer state."""
-        return self._known(name).words
+        return self._get_variable(name).words
 
     def check(self, grads: Mapping[str, F32]) -> None:
         """Validate gradients before any of them is applied.
@@ -157,7 +157,7 @@ class DenseStore:
         Raises ShapeError for an unknown variable, shape or dtype, and NonFiniteGradientError for bad values.
         """
         for name, grad in grads.items():
-            variable = self._known(name.removesuffix(WITH_STATE))
+            variable = self._get_variable(name.removesuffix(WITH_STATE))
             spec = variable.spec
             shape = spec.shape if name in self else (2, variable.words.size)
             if name in self and isinstance(spec.optimizer, SampleMerger):
@@ -178,7 +178,7 @@ class DenseStore:
         """
         for name, grad in grads.items():
             if name.endswith(WITH_STATE):
-                _, words, _ = self.lend(name.removesuffix(WITH_STATE))
+                _, words, _ = self.kernel_args(name.removesuffix(WITH_STATE))
                 words[:] = grad[0] + grad[1] * words
                 continue
             variable = self._variables[name]
@@ -192,15 +192,17 @@ class DenseStore:
             if origin is None or isinstance(spec.optimizer, RunningMean):
                 variable.step = None
             else:
-                flat = variable.joined(flat, origin, version)
-            apply_variable(spec.optimizer.kind, variable.words, spec.size, flat, variable.hyper)
+                flat = variable.average(flat, origin, version)
+            step_dense_variable(
+                spec.optimizer.kind, variable.words, spec.size, flat, variable.hyper
+            )
 
-    def lend(self, name: str) -> tuple[DenseSpec, F32, F32]:
+    def kernel_args(self, name: str) -> tuple[DenseSpec, F32, F32]:
         """Return a variable's spec, storage and hyperparameters, so that a kernel can update it per example.
 
         The storage holds the float32 weights, then the optimizer state. The variable is marked as changed.
         """
-        variable = self._known(name)
+        variable = self._get_variable(name)
         variable.moved, variable.step = True, None
         return variable.spec, variable.words, variable.example_hyper
 
@@ -219,7 +221,7 @@ class DenseStore:
             if variable.moved:
                 # The reader of this copy is between two versions, so their difference does not update it.
                 variable.sealed = None
-        return {name: variable.delta() for name, variable in self._variables.items()}
+        return {name: variable.to_delta() for name, variable in self._variables.items()}
 
     def restore(self, deltas: Mapping[str, DenseDelta]) -> None:
         """Overwrite variables and their optimizer state, without marking them as changed.
@@ -237,7 +239,7 @@ class DenseStore:
     def check_restore(self, deltas: Mapping[str, DenseDelta]) -> None:
         """Raise ShapeError if restore() cannot load these variables."""
         for name, delta in deltas.items():
-            variable = self._known(name)
+            variable = self._get_variable(name)
             check_indexes(name, delta, variable.state.size)
             state = delta.state if delta.indexes is None else variable.state
             found = (delta.weights.shape, state.shape)
@@ -249,7 +251,7 @@ class DenseStore:
                     "shape or optimizer changed?"
                 )
 
-    def _known(self, name: str) -> _Variable:
+    def _get_variable(self, name: str) -> _Variable:
         if name not in self._variables:
             raise ShapeError(
                 f"unknown dense variable {name!r}; this shard has {', '.join(self._variables) or 'none'}"

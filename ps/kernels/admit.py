@@ -27,7 +27,7 @@ _SHIFT_11 = np.uint64(11)
 
 
 @inlined
-def has_admission(fid: np.uint64, slot_policy: np.ndarray) -> bool:
+def has_admission_policy(fid: np.uint64, slot_policy: np.ndarray) -> bool:
     """Return whether new IDs of this feature must pass an admission policy before they get an embedding."""
     return bool(load(slot_policy, np.int64(fid >> _SLOT_SHIFT)) != ADMIT_ALL)
 
@@ -48,7 +48,7 @@ def poisson_admits(
 
 
 @inlined
-def admits(
+def observe_and_admit(
     fid: np.uint64,
     count: Int,
     salt: np.uint64,

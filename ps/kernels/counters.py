@@ -11,7 +11,7 @@ shards as floats, so no word may look like NaN or a huge float. The words hold:
 - the order of the last action within its tick (ps.event_order)
 
 In each window, the outcomes are followed by the count and sum of each numeric column, for both panes, in
-30-bit parts, lowest first (ps.state.counters.parts_of). The sum is a signed 120-bit integer in units of
+30-bit parts, lowest first (ps.state.counters.encode_parts). The sum is a signed 120-bit integer in units of
 2^-40, enough for six billion values of 1e14.
 
 Events older than two panes of the longest (last) window are dropped. The contents of a row do not depend on
@@ -25,8 +25,13 @@ from typing import NamedTuple
 import numpy as np
 
 from trilith.base.arrays import I64, U32, Int
-from trilith.base.jit.decorators import called_with, inlined, kernel
-from trilith.ps.kernels.event_order import ORDER_WORDS, last_preceding, order_at, set_order
+from trilith.base.jit.decorators import inlined, kernel, with_signature
+from trilith.ps.kernels.event_order import (
+    ORDER_WORDS,
+    last_preceding_key,
+    sort_key_at,
+    write_sort_key,
+)
 from trilith.ps.kernels.intrinsics import load, store
 
 TICK_S = 2
@@ -88,29 +93,29 @@ def panes_behind(tick: Int, before: Int, pane: Int) -> Int:
 
 
 @inlined
-def mark_of(words: U32, at: Int, layout: CounterLayout) -> Int:
+def last_acted_item(words: U32, at: Int, layout: CounterLayout) -> Int:
     """Return the 48-bit ID of the last item acted on (such as clicked) that a counter row records, or 0."""
     low = np.int64(load(words, at + layout.mark_at))
     return np.int64(load(words, at + layout.mark_at + 1)) << 24 | low
 
 
 @inlined
-def _set_mark(words: U32, at: Int, mark: Int, order: Int, layout: CounterLayout) -> None:
+def _set_last_acted_item(words: U32, at: Int, mark: Int, order: Int, layout: CounterLayout) -> None:
     """Store the last item acted on in a counter row, with the tie-breaking order of that action."""
     if layout.order_at > 0:
         store(words, at + layout.mark_at, np.uint32(mark & 0xFFFFFF))
         store(words, at + layout.mark_at + 1, np.uint32(mark >> 24))
-        set_order(words, at + layout.order_at, order)
+        write_sort_key(words, at + layout.order_at, order)
 
 
 @inlined
-def is_later(tick: Int, order: Int, last_tick: Int, last_order: Int) -> bool:
+def is_later_action(tick: Int, order: Int, last_tick: Int, last_order: Int) -> bool:
     """Return whether a new action is later than the last recorded action. The new action wins ties."""
-    return bool(tick > last_tick or (tick == last_tick and last_preceding(order) >= last_order))
+    return bool(tick > last_tick or (tick == last_tick and last_preceding_key(order) >= last_order))
 
 
 @inlined
-def reach(words: U32, at: Int, tick: Int, layout: CounterLayout, panes: I64) -> None:
+def advance_windows(words: U32, at: Int, tick: Int, layout: CounterLayout, panes: I64) -> None:
     """Slide a counter row's windows forward to time `tick`. `panes` has each window's time bucket length."""
     last = np.int64(load(words, at + LAST))
     if tick <= last:
@@ -134,12 +139,14 @@ def reach(words: U32, at: Int, tick: Int, layout: CounterLayout, panes: I64) -> 
             if panes_behind(tick, np.int64(load(words, i)), longest) > 1:
                 store(words, i, _NONE)
                 if i == at + TIMES + 1:
-                    _set_mark(words, at, 0, 0, layout)
+                    _set_last_acted_item(words, at, 0, 0, layout)
 
 
 @inlined
-def count(words: U32, at: Int, tick: Int, outcome: Int, layout: CounterLayout, panes: I64) -> None:
-    """Count one outcome, such as a click, at time `tick`. Call reach() first to slide the windows forward."""
+def count_outcome(
+    words: U32, at: Int, tick: Int, outcome: Int, layout: CounterLayout, panes: I64
+) -> None:
+    """Count one outcome, such as a click, at time `tick`. Call advance_windows() first to slide the windows forward."""
     last = np.int64(load(words, at + LAST))
     for window in range(layout.windows):
         behind = panes_behind(last, tick, panes[window])
@@ -148,7 +155,7 @@ def count(words: U32, at: Int, tick: Int, outcome: Int, layout: CounterLayout, p
             store(words, i, np.uint32(min(load(words, i) + _ONE, MOST_COUNT)))
     behind = panes_behind(last, tick, panes[layout.windows - 1])
     if behind <= 1:
-        _record_first(words, at + FIRST + behind, tick)
+        _record_first_tick(words, at + FIRST + behind, tick)
         i = at + TIMES + outcome
         store(words, i, np.uint32(max(np.int64(load(words, i)), tick)))
 
@@ -164,17 +171,17 @@ def add_number(
     layout: CounterLayout,
     panes: I64,
 ) -> None:
-    """Add one numeric value, encoded in parts[i:], to a counter row's count and sum. Call reach() first."""
+    """Add one numeric value, encoded in parts[i:], to a counter row's count and sum. Call advance_windows() first."""
     last = np.int64(load(words, at + LAST))
     for window in range(layout.windows):
         behind = panes_behind(last, tick, panes[window])
         if behind <= 1:
             pair = window * layout.pairs + layout.outcomes + PARTS * column
-            _add_parts(words, at + layout.counts_at + 2 * pair + behind, parts, i, 1)
+            _add_multiword_sums(words, at + layout.counts_at + 2 * pair + behind, parts, i, 1)
 
 
 @inlined
-def _add_parts(words: U32, i: Int, more: U32, j: Int, step: Int) -> None:
+def _add_multiword_sums(words: U32, i: Int, more: U32, j: Int, step: Int) -> None:
     """Add the multi-word count and sum at more[j::step] to the count and sum at words[i::2], with carries."""
     carry = np.int64(0)
     for part in range(PARTS):
@@ -186,7 +193,7 @@ def _add_parts(words: U32, i: Int, more: U32, j: Int, step: Int) -> None:
 
 
 @inlined
-def _record_first(words: U32, i: Int, tick: Int) -> None:
+def _record_first_tick(words: U32, i: Int, tick: Int) -> None:
     """Store the time `tick` in words[i] if that word is unset or holds a later time."""
     first = np.int64(load(words, i))
     if tick > 0 and (first == 0 or tick < first):
@@ -197,15 +204,15 @@ def _record_first(words: U32, i: Int, tick: Int) -> None:
 def record_last_action(
     words: U32, at: Int, tick: Int, order: Int, mark: Int, layout: CounterLayout, panes: I64
 ) -> None:
-    """Store `mark` as the last item acted on if this action is newest. Call between reach() and count()."""
+    """Store `mark` as the last item acted on if this action is newest. Call between advance_windows() and count_outcome()."""
     last, before = np.int64(load(words, at + LAST)), np.int64(load(words, at + TIMES + 1))
     if panes_behind(last, tick, panes[layout.windows - 1]) <= 1:
-        if is_later(tick, order, before, order_at(words, at + layout.order_at)):
-            _set_mark(words, at, mark, order, layout)
+        if is_later_action(tick, order, before, sort_key_at(words, at + layout.order_at)):
+            _set_last_acted_item(words, at, mark, order, layout)
 
 
-@called_with()
-@called_with(read_only="more")
+@with_signature()
+@with_signature(read_only="more")
 @kernel
 def add_counters(rows: U32, more: U32, layout: CounterLayout, panes: I64) -> None:
     """Add the counter rows in `more` to `rows` in place. Both are uint32[n * width]."""
@@ -213,20 +220,22 @@ def add_counters(rows: U32, more: U32, layout: CounterLayout, panes: I64) -> Non
         last = np.int64(load(more, at + LAST))
         if last == 0:
             continue
-        reach(rows, at, last, layout, panes)
+        advance_windows(rows, at, last, layout, panes)
         reached, longest = np.int64(load(rows, at + LAST)), panes[layout.windows - 1]
         if layout.outcomes > 1 and layout.order_at > 0:
             acted = np.int64(load(more, at + TIMES + 1))
             if acted > 0:
-                order = order_at(more, at + layout.order_at)
-                record_last_action(rows, at, acted, order, mark_of(more, at, layout), layout, panes)
+                order = sort_key_at(more, at + layout.order_at)
+                record_last_action(
+                    rows, at, acted, order, last_acted_item(more, at, layout), layout, panes
+                )
         for i in range(at + TIMES, at + TIMES + layout.outcomes):
             if panes_behind(reached, np.int64(load(more, i)), longest) <= 1:
                 store(rows, i, max(load(rows, i), load(more, i)))
         behind = panes_behind(reached, last, longest)
         for pane in range(2):
             if behind + pane <= 1:
-                _record_first(
+                _record_first_tick(
                     rows, at + FIRST + behind + pane, np.int64(load(more, at + FIRST + pane))
                 )
         for window in range(layout.windows):
@@ -242,4 +251,4 @@ def add_counters(rows: U32, more: U32, layout: CounterLayout, panes: I64) -> Non
             for i in range(end, begin + 2 * layout.pairs, 2 * PARTS):
                 for pane in range(2):
                     if behind + pane <= 1:
-                        _add_parts(rows, i + behind + pane, more, i + pane, 2)
+                        _add_multiword_sums(rows, i + behind + pane, more, i + pane, 2)

@@ -1,6 +1,6 @@
 """Copy-on-write kernels that take a snapshot of a table's changed rows without pausing training.
 
-freeze() moves the dirty bits to the snapshot (`t.cut`). The rows are then copied out incrementally. A row
+freeze_changed_rows() moves the dirty bits to the snapshot (`t.cut`). The rows are then copied out incrementally. A row
 that is about to change or be freed is copied first, so the output always holds the values at the time of the
 snapshot. Output positions are assigned up front in row order, so the copy order does not matter.
 
@@ -17,8 +17,8 @@ from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.index import CUT_AT, NEXT_ROW, PENDING
 from trilith.ps.kernels.intrinsics import count_bits, load, lowest_bit, prefetch_line, store
 from trilith.ps.kernels.layout import CUT_WIDTH, FROZEN, PLACE, WAITING, RowLayout, TableArrays
-from trilith.ps.kernels.lookup import prefetch_rest
-from trilith.ps.kernels.rows import copy_out, place_in_cut
+from trilith.ps.kernels.lookup import prefetch_tail
+from trilith.ps.kernels.rows import copy_row_to_output, snapshot_position
 
 _WORD_BITS = 64
 _NONE = np.uint64(0)
@@ -28,7 +28,7 @@ _AHEAD = 16
 
 
 @kernel
-def freeze(t: TableArrays) -> None:
+def freeze_changed_rows(t: TableArrays) -> None:
     """Start a copy-on-write snapshot of the table's changed rows, and clear their dirty bits.
 
     The t.out_* arrays must have space for those rows, and the previous snapshot must be completely copied.
@@ -48,7 +48,7 @@ def freeze(t: TableArrays) -> None:
 
 
 @kernel
-def gather(t: TableArrays, layout: RowLayout, budget_rows: Int) -> None:
+def gather_snapshot_rows(t: TableArrays, layout: RowLayout, budget_rows: Int) -> None:
     """Copy up to `budget_rows` more rows of the pending snapshot to the t.out_* arrays, in row order."""
     n_words = (t.counters[NEXT_ROW] + _WORD_BITS - 1) // _WORD_BITS
     at = t.counters[CUT_AT]
@@ -63,7 +63,7 @@ def gather(t: TableArrays, layout: RowLayout, budget_rows: Int) -> None:
             row = ahead_at * _WORD_BITS + lowest_bit(np.int64(ahead))
             ahead &= ahead - _ONE
             prefetch_line(t.words, row * layout.stride)
-            prefetch_rest(t, layout.stride, layout.stride, row)
+            prefetch_tail(t, layout.stride, layout.stride, row)
         if i >= 0:
             while waiting == _NONE:
                 at += 1
@@ -71,7 +71,7 @@ def gather(t: TableArrays, layout: RowLayout, budget_rows: Int) -> None:
             row = at * _WORD_BITS + lowest_bit(np.int64(waiting))
             waiting &= waiting - _ONE
             store(t.cut, at * CUT_WIDTH + WAITING, waiting)
-            copy_out(t, layout, row, place_in_cut(t, row))
+            copy_row_to_output(t, layout, row, snapshot_position(t, row))
     t.counters[CUT_AT] = at
     t.counters[PENDING] -= todo
 
@@ -83,6 +83,6 @@ def gather_marked(t: TableArrays, layout: RowLayout, marks: U64) -> None:
     for at in range((t.counters[NEXT_ROW] + _WORD_BITS - 1) // _WORD_BITS):
         word = load(marks, at)
         while word != _NONE:
-            copy_out(t, layout, at * _WORD_BITS + lowest_bit(np.int64(word)), place)
+            copy_row_to_output(t, layout, at * _WORD_BITS + lowest_bit(np.int64(word)), place)
             word &= word - _ONE
             place += 1

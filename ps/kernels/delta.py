@@ -11,17 +11,17 @@ from trilith.ps.kernels.index import (
     CLOCK_S,
     NEXT_ROW,
     TAGS_PER_LINE,
-    find,
+    find_row,
     first_line,
+    grow_index,
+    prefetch_insert_line,
     prefetch_lines,
-    prefetch_place,
-    thin_out,
 )
 from trilith.ps.kernels.intrinsics import count_bits, load, prefetch_line, store
 from trilith.ps.kernels.layout import ReadArrays, RowLayout, TableArrays
 from trilith.ps.kernels.lookup import GROUP, RING, STAGES, advance, verified_row
-from trilith.ps.kernels.policy import SlotPolicies, is_overdue
-from trilith.ps.kernels.rows import copy_floats, is_live, take_row, touch
+from trilith.ps.kernels.policy import SlotPolicies, is_row_expired
+from trilith.ps.kernels.rows import allocate_row, copy_floats, is_live, mark_row_dirty
 
 _ONE = np.uint64(1)
 _WRAP = RING - 1
@@ -37,7 +37,7 @@ def mark_live(
     """
     live = 0
     for row in range(t.counters[NEXT_ROW]):
-        if is_live(t, layout, row) and not is_overdue(
+        if is_live(t, layout, row) and not is_row_expired(
             t, layout, policies, row, load(t.keys, row * (layout.stride // 2)), clock_s
         ):
             word = row >> 6
@@ -81,7 +81,7 @@ def _write_row(
 
 
 @kernel
-def upsert(
+def upsert_rows(
     t: TableArrays,
     layout: RowLayout,
     fids: U64,
@@ -113,20 +113,20 @@ def upsert(
             if row < 0:
                 bits = mix64(fid)
                 # The staged lookup missed, but a duplicate of this fid may have created the row since.
-                row = find(t, layout.stride // 2, fid, bits)
+                row = find_row(t, layout.stride // 2, fid, bits)
                 if row < 0:
-                    row = take_row(t, layout, fid, bits)
+                    row = allocate_row(t, layout, fid, bits)
                     made += 1
             if mark:
-                touch(t, layout, row, epoch)
+                mark_row_dirty(t, layout, row, epoch)
             _write_row(t, layout, row, i, last_seen_s, weights, state, has_state)
     if mark:
-        thin_out(t, layout.stride // 2, made)
+        grow_index(t, layout.stride // 2, made)
     return made
 
 
 @kernel
-def load_new(
+def insert_new_rows(
     t: TableArrays,
     layout: RowLayout,
     fids: U64,
@@ -137,7 +137,7 @@ def load_new(
 ) -> None:
     """Insert whole rows for unique feature IDs (uint64[n]) that are known to be absent, without a lookup.
 
-    The rows are not marked as changed. mixed: uint64[RING], scratch. For an empty `state`, see upsert().
+    The rows are not marked as changed. mixed: uint64[RING], scratch. For an empty `state`, see upsert_rows().
     """
     n = fids.shape[0]
     has_state = state.shape[0] > 0
@@ -148,9 +148,9 @@ def load_new(
             store(mixed, (i + GROUP) & _WRAP, bits)
             prefetch_line(t.tags, first_line(bits, t) * TAGS_PER_LINE)
         if 0 <= i + GROUP // 2 < n:
-            prefetch_place(t, load(mixed, (i + GROUP // 2) & _WRAP))
+            prefetch_insert_line(t, load(mixed, (i + GROUP // 2) & _WRAP))
         if i >= 0:
-            row = take_row(t, layout, load(fids, i), load(mixed, i & _WRAP))
+            row = allocate_row(t, layout, load(fids, i), load(mixed, i & _WRAP))
             _write_row(t, layout, row, i, last_seen_s, weights, state, has_state)
 
 
@@ -167,14 +167,14 @@ def contains(
     for i in range(fids.shape[0]):
         prefetch_lines(t, mix64(load(fids, min(i + GROUP // 2, fids.shape[0] - 1))))
         fid = load(fids, i)
-        row = find(t, layout.stride // 2, fid, mix64(fid))
-        present[i] = row >= 0 and not is_overdue(t, layout, policies, row, fid, clock_s)
+        row = find_row(t, layout.stride // 2, fid, mix64(fid))
+        present[i] = row >= 0 and not is_row_expired(t, layout, policies, row, fid, clock_s)
 
 
 @kernel
-def row_of(t: ReadArrays, layout: RowLayout, policies: SlotPolicies, fid: np.uint64) -> Int:
+def find_live_row(t: ReadArrays, layout: RowLayout, policies: SlotPolicies, fid: np.uint64) -> Int:
     """Return the row number of a feature ID, or -1 if its row is missing or expired."""
-    row = find(t, layout.stride // 2, fid, mix64(fid))
-    if row >= 0 and is_overdue(t, layout, policies, row, fid, load(t.counters, CLOCK_S)):
+    row = find_row(t, layout.stride // 2, fid, mix64(fid))
+    if row >= 0 and is_row_expired(t, layout, policies, row, fid, load(t.counters, CLOCK_S)):
         return np.int64(-1)
     return row

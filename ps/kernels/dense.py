@@ -30,6 +30,6 @@ def init_variable(
 
 
 @kernel
-def apply_variable(kind: Int, words: F32, width: Int, grads: F32, hyper: F32) -> None:
+def step_dense_variable(kind: Int, words: F32, width: Int, grads: F32, hyper: F32) -> None:
     """Apply one optimizer step to a dense variable, given its gradient (float32[width])."""
     apply_gradient(kind, words, _START, width, width, grads, _START, hyper, _START, 1)

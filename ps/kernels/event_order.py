@@ -15,19 +15,19 @@ _WORD = (1 << 30) - 1
 
 
 @inlined
-def order_at(words: U32, i: Int) -> Int:
+def sort_key_at(words: U32, i: Int) -> Int:
     """Read an event's 60-bit sort key from words[i] and words[i + 1]."""
     return np.int64(load(words, i + 1)) << 30 | np.int64(load(words, i))
 
 
 @inlined
-def set_order(words: U32, i: Int, order: Int) -> None:
+def write_sort_key(words: U32, i: Int, order: Int) -> None:
     """Store an event's 60-bit sort key in words[i] and words[i + 1]."""
     store(words, i, np.uint32(order & _WORD))
     store(words, i + 1, np.uint32(order >> 30))
 
 
 @inlined
-def last_preceding(order: Int) -> Int:
+def last_preceding_key(order: Int) -> Int:
     """Return the largest sort key of any event that counts as earlier than the event with the key `order`."""
     return np.int64(order | LAST_SEQUENCE | (_RANK if order & _RANK == 0 else 0))

@@ -4,7 +4,7 @@ Lookup and training are separate loops, so that each fits in the CPU's registers
 creation does not depend on training results, unless the table evicts. See benchmarks.train, lr_vs_vw.
 
 offsets: int64[n + 1], the start of each example's feature IDs.
-rows: int64[room_for_rows(...)]. The row of fids[i] (or -1) is rows[i - offsets[chunk's first example]].
+rows: int64[row_scratch_length(...)]. The row of fids[i] (or -1) is rows[i - offsets[chunk's first example]].
 recent: uint64[RECENT], a direct-mapped cache of (hash tag, row number) that lasts between calls. An entry counts
     only if its row has the right key, so the cache is never invalidated and cannot change a result (ADR 0102).
 mixed: uint64[RING + len(rows)], scratch for ps.kernels.lookup and for the IDs that the cache lacks.
@@ -16,15 +16,15 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U64, Int
 from trilith.base.jit.decorators import inlined, out_of_line
-from trilith.ps.kernels.expire import living_row
+from trilith.ps.kernels.expire import find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import CLOCK_S, EVICTED, LIVE, find, thin_out
+from trilith.ps.kernels.index import CLOCK_S, EVICTED, LIVE, find_row, grow_index
 from trilith.ps.kernels.intrinsics import load, lowest_bit, prefetch_line, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import GROUP, RING, STAGES, advance, verified_row
-from trilith.ps.kernels.policy import SlotPolicies, is_overdue
-from trilith.ps.kernels.push import admitted_row
-from trilith.ps.kernels.rows import is_live, touch
+from trilith.ps.kernels.policy import SlotPolicies, is_row_expired
+from trilith.ps.kernels.push import create_row_if_admitted
+from trilith.ps.kernels.rows import is_live, mark_row_dirty
 
 # The number of fids per run, chosen so that their rows are still in the L2 cache when they are updated.
 RUN = 2_048
@@ -37,7 +37,7 @@ _NONE, _ONE, _ROW_MASK = np.uint64(0), np.uint64(1), np.uint64(0xFFFFFFFF)
 _MASK_BITS = 64
 
 
-def room_for_rows(longest: int, longest_slates: int = 0) -> int:
+def row_scratch_length(longest: int, longest_slates: int = 0) -> int:
     """Return the length of the scratch array for the row numbers and lookup misses of a chunk of examples.
 
     longest, longest_slates: The most feature IDs in one example, and in one group of overlapping slates.
@@ -46,14 +46,14 @@ def room_for_rows(longest: int, longest_slates: int = 0) -> int:
 
 
 @inlined
-def _entry_of(fid: np.uint64) -> tuple[Int, np.uint64]:
+def _cache_slot_and_tag(fid: np.uint64) -> tuple[Int, np.uint64]:
     """Return a feature ID's position in the cache, and its tag in the upper half of a word."""
     bits = fid * _GOLDEN
     return np.int64(bits >> _RECENT_SHIFT), (bits << np.uint64(_RECENT_BITS)) & ~_ROW_MASK
 
 
 @inlined
-def _ask_cache(
+def _probe_row_cache(
     t: TableArrays, stride: Int, fids: U64, recent: U64, rows: I64, listed: I64, sought: U64
 ) -> Int:
     """Write each feature ID's likely row to `rows`. List the IDs without one, and return their number."""
@@ -62,7 +62,7 @@ def _ask_cache(
         # Collect the misses in a register, so that no address depends on an earlier comparison.
         misses = np.int64(0)
         for i in range(begin, min(fids.shape[0], begin + _MASK_BITS)):
-            at, tag = _entry_of(load(fids, i))
+            at, tag = _cache_slot_and_tag(load(fids, i))
             entry = load(recent, at) ^ tag
             is_miss = entry > _ROW_MASK
             row = np.int64(0) if is_miss else np.int64(entry)
@@ -79,7 +79,7 @@ def _ask_cache(
 
 
 @out_of_line
-def _look_up(
+def _look_up_rows(
     t: TableArrays,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -91,7 +91,7 @@ def _look_up(
 ) -> Int:
     """Look up existing rows and return the number of misses. The second half of `rows` is scratch."""
     listed, key_stride = rows[rows.shape[0] // 2 :], layout.stride // 2
-    n = _ask_cache(t, layout.stride, fids, recent, rows, listed, mixed[RING:])
+    n = _probe_row_cache(t, layout.stride, fids, recent, rows, listed, mixed[RING:])
     sought, groups = mixed[RING : RING + n], (n + GROUP - 1) // GROUP
     for group in range(groups + STAGES - 1):
         advance(t, layout.stride, layout.stride, sought, group, groups, mixed, found)
@@ -100,7 +100,7 @@ def _look_up(
             row = verified_row(t, key_stride, sought, k, mixed, found)
             store(rows, load(listed, k), row)
             if row >= 0:
-                at, tag = _entry_of(load(sought, k))
+                at, tag = _cache_slot_and_tag(load(sought, k))
                 store(recent, at, tag | np.uint64(row))
     missing, clock_s = np.int64(0), load(t.counters, CLOCK_S)
     for i in range(fids.shape[0]):
@@ -109,19 +109,19 @@ def _look_up(
             load(t.keys, row * key_stride) != fid
             # The key field of a row that is not in use holds 0, -1 or a row number.
             or ((fid + _ONE <= _ROW_MASK + _ONE) and (fid == _NONE or not is_live(t, layout, row)))
-            or is_overdue(t, layout, policies, row, fid, clock_s)
+            or is_row_expired(t, layout, policies, row, fid, clock_s)
         ):
-            row = find(t, key_stride, fid, mix64(fid))
-            if row >= 0 and is_overdue(t, layout, policies, row, fid, clock_s):
+            row = find_row(t, key_stride, fid, mix64(fid))
+            if row >= 0 and is_row_expired(t, layout, policies, row, fid, clock_s):
                 row = np.int64(-1)
             store(rows, i, row)
-            store(recent, _entry_of(fid)[0], _NONE)
+            store(recent, _cache_slot_and_tag(fid)[0], _NONE)
         missing += row < 0
     return missing
 
 
 @out_of_line
-def begin_run(
+def prepare_chunk_rows(
     t: TableArrays,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -141,7 +141,7 @@ def begin_run(
 ) -> tuple[Int, bool]:
     """Find the rows for the next chunk of examples. Return (end of the chunk, whether all rows are ready).
 
-    If creating rows could require eviction, none are created, and each example needs make_rows() first.
+    If creating rows could require eviction, none are created, and each example needs create_missing_rows() first.
     A chunk starts at example `first`, and `ends` (see SlateSteps) keeps it from ending inside a slate.
     """
     begin, last = load(offsets, first), first + 1
@@ -150,11 +150,11 @@ def begin_run(
     if ends.shape[0]:
         last = load(ends, last - 1)
     own = fids[begin : load(offsets, last)]
-    missing = _look_up(t, layout, policies, own, recent, mixed, found, rows)
+    missing = _look_up_rows(t, layout, policies, own, recent, mixed, found, rows)
     if t.counters[LIVE] + missing > capacity_rows:
         return last, False
     if missing:
-        make_rows(
+        create_missing_rows(
             t,
             layout,
             policies,
@@ -168,7 +168,7 @@ def begin_run(
             rows,
             t.words[:0],
         )
-        thin_out(t, layout.stride // 2, missing)
+        grow_index(t, layout.stride // 2, missing)
     return last, True
 
 
@@ -180,13 +180,13 @@ def find_rows(
     clock_s = load(t.counters, CLOCK_S)
     for i in range(fids.shape[0]):
         fid = load(fids, i)
-        row = find(t, layout.stride // 2, fid, mix64(fid))
-        is_gone = row < 0 or is_overdue(t, layout, policies, row, fid, clock_s)
+        row = find_row(t, layout.stride // 2, fid, mix64(fid))
+        is_gone = row < 0 or is_row_expired(t, layout, policies, row, fid, clock_s)
         store(rows, i, np.int64(-1) if is_gone else row)
 
 
 @out_of_line
-def make_rows(
+def create_missing_rows(
     t: TableArrays,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -219,14 +219,14 @@ def make_rows(
             while load(offsets, example + 1) <= begin + i:
                 example += 1
             bits, drawn = mix64(fid), salt + np.uint64(example)
-            row = living_row(t, layout, policies, fid, bits, removed)
+            row = find_or_expire_row(t, layout, policies, fid, bits, removed)
             if row < 0:
-                row = admitted_row(
+                row = create_row_if_admitted(
                     t, layout, policies, fid, bits, 1, now_s, drawn, capacity_rows, removed
                 )
                 if row >= 0:
                     # Mark the new row dirty so that replicas get it even if it is never updated.
-                    touch(t, layout, row, epoch)
+                    mark_row_dirty(t, layout, row, epoch)
             store(rows, i, row)
         if may_evict:
             at = row * layout.stride + layout.weights_at
@@ -236,5 +236,5 @@ def make_rows(
     # A later fid of the same example may have evicted the row of an earlier fid.
     for i in range(own.shape[0]):
         fid = load(own, i)
-        store(rows, i, find(t, key_stride, fid, mix64(fid)))
+        store(rows, i, find_row(t, key_stride, fid, mix64(fid)))
     return True

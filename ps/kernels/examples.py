@@ -13,7 +13,7 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.ps.kernels.example_rows import begin_run, find_rows, make_rows
+from trilith.ps.kernels.example_rows import create_missing_rows, find_rows, prepare_chunk_rows
 from trilith.ps.kernels.factors import pool_vectors, step_vectors
 from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.kalman import (
@@ -24,19 +24,19 @@ from trilith.ps.kernels.kalman import (
     KALMAN_WEIGHT,
     kalman_factor_variance,
 )
-from trilith.ps.kernels.lanes import LANES, lanes_of, store_lanes
+from trilith.ps.kernels.lanes import LANES, broadcast, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
-from trilith.ps.kernels.lookup import prefetch_rest
+from trilith.ps.kernels.lookup import prefetch_tail
 from trilith.ps.kernels.losses import (
     WEIGHTED_LOGISTIC,
     base_logit,
-    prediction_of,
+    logit_to_prediction,
+    loss_derivatives,
     record_label,
-    slope_of,
 )
 from trilith.ps.kernels.optimize import HYPER_WIDTH, apply_gradient
-from trilith.ps.kernels.policy import SlotPolicies, policy_of
-from trilith.ps.kernels.rows import see
+from trilith.ps.kernels.policy import SlotPolicies, policy_index
+from trilith.ps.kernels.rows import mark_seen
 
 _ONE = np.float32(1.0)
 _ZERO = np.float32(0.0)
@@ -62,7 +62,7 @@ def _read_rows(
     """Copy one example's weights, filter state and gains to the scratch array `columns`."""
     height = columns.shape[0] // COLUMNS
     for column in range(_TRACE + 1):
-        store_lanes(columns, column * height + rows.shape[0] // LANES * LANES, lanes_of(_ZERO))
+        store_lanes(columns, column * height + rows.shape[0] // LANES * LANES, broadcast(_ZERO))
     for i in range(rows.shape[0]):
         row = load(rows, i)
         weight = variance = trace = _ZERO
@@ -78,12 +78,12 @@ def _read_rows(
 
 
 @inlined
-def _read_settings(policies: SlotPolicies, fids: U64, values: F32, columns: F32) -> None:
+def _read_values_and_priors(policies: SlotPolicies, fids: U64, values: F32, columns: F32) -> None:
     """Copy one example's values and initial variances to `columns`. Empty `values` mean that all are 1."""
     height = columns.shape[0] // COLUMNS
     for i in range(fids.shape[0]):
         store(columns, _VALUE * height + i, load(values, i) if values.shape[0] else _ONE)
-        slot = policy_of(policies, load(fids, i)) * HYPER_WIDTH
+        slot = policy_index(policies, load(fids, i)) * HYPER_WIDTH
         store(columns, _FIRST * height + i, load(policies.hyper, slot + KALMAN_WEIGHT))
 
 
@@ -141,7 +141,7 @@ def _write_rows(
         row = load(rows, i)
         if row >= 0:
             if not are_seen:
-                see(t, layout, row, now_s, epoch)
+                mark_seen(t, layout, row, now_s, epoch)
             at = row * layout.stride
             store(t.words, at + layout.weights_at, load(columns, _WEIGHT * height + i))
             store(t.words, at + layout.state_at, load(columns, _VARIANCE * height + i))
@@ -229,7 +229,7 @@ def learn_examples(
         length = end - begin
         if example >= run_end:
             run_begin = load(offsets, run_end)
-            run_end, are_made = begin_run(
+            run_end, are_made = prepare_chunk_rows(
                 t,
                 layout,
                 policies,
@@ -251,11 +251,11 @@ def learn_examples(
         if are_given:
             for i in range(end, min(end + length, fids.shape[0])):
                 prefetch_line(t.words, load(rows, i) * layout.stride)
-                prefetch_rest(t, layout.stride, layout.state_at + layout.state_width, load(rows, i))
+                prefetch_tail(t, layout.stride, layout.state_at + layout.state_width, load(rows, i))
         elif not are_made and only_predicts:
             find_rows(t, layout, policies, own_fids, own)
         elif not are_made:
-            make_rows(
+            create_missing_rows(
                 t,
                 layout,
                 policies,
@@ -275,7 +275,7 @@ def learn_examples(
                 store(field_of, i - begin, np.int64(f))
         _read_rows(t, layout, own, field_of, gains, columns)
         if not is_uniform:
-            _read_settings(policies, own_fids, values[begin:end], columns)
+            _read_values_and_priors(policies, own_fids, values[begin:end], columns)
         own_values = columns[_VALUE * height :]
 
         # Compute the prediction and its uncertainty.
@@ -297,7 +297,7 @@ def learn_examples(
                 t, layout, own, field_of, own_values, pooled, distances, uncertainty
             )
             logit += _HALF * product
-        prediction = prediction_of(loss, logit, base_rate)
+        prediction = logit_to_prediction(loss, logit, base_rate)
         store(probabilities, step, prediction)
         if only_predicts or prediction != prediction:
             # Opposite infinite logits produce NaN, which must not reach any row.
@@ -317,7 +317,7 @@ def learn_examples(
             record_label(loss, base_rate, label, prediction, count, horizon)
             if loss >= WEIGHTED_LOGISTIC:
                 logit += base_logit(loss, base_rate)
-        error, curvature, distance = slope_of(loss, logit, label, count, base_rate)
+        error, curvature, distance = loss_derivatives(loss, logit, label, count, base_rate)
         certain = _ONE / (_ONE + curvature * uncertainty)
         damped = error * certain
         flat = curvature * certain

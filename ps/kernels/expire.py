@@ -19,12 +19,12 @@ from trilith.ps.kernels.index import (
     HAND,
     NEXT_ROW,
     REMOVED,
-    find,
+    find_row,
     prefetch_lines,
 )
 from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
-from trilith.ps.kernels.policy import SlotPolicies, is_overdue
+from trilith.ps.kernels.policy import SlotPolicies, is_row_expired
 from trilith.ps.kernels.rows import free_row, is_live
 
 # Live rows sampled per eviction. On average, the oldest of 32 is among the oldest 3 % of all rows.
@@ -35,7 +35,7 @@ _NEVER, _SHIFT_32 = np.uint64((1 << 64) - 1), np.uint64(32)
 
 
 @inlined
-def _free(
+def _free_and_record(
     t: TableArrays, layout: RowLayout, fid: np.uint64, mixed: np.uint64, removed: U64
 ) -> None:
     free_row(t, layout, fid, mixed)
@@ -44,7 +44,7 @@ def _free(
 
 
 @inlined
-def living_row(
+def find_or_expire_row(
     t: TableArrays,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -53,16 +53,16 @@ def living_row(
     removed: U64,
 ) -> Int:
     """Return the row of a single feature ID, or -1 if it has none. An expired row is freed first."""
-    row = find(t, layout.stride // 2, fid, mixed)
-    if row >= 0 and is_overdue(t, layout, policies, row, fid, t.counters[CLOCK_S]):
-        _free(t, layout, fid, mixed, removed)
+    row = find_row(t, layout.stride // 2, fid, mixed)
+    if row >= 0 and is_row_expired(t, layout, policies, row, fid, t.counters[CLOCK_S]):
+        _free_and_record(t, layout, fid, mixed, removed)
         t.counters[EXPIRED] += 1
         row = np.int64(-1)
     return row
 
 
 @kernel
-def expire(
+def sweep_expired_rows(
     t: TableArrays, layout: RowLayout, policies: SlotPolicies, budget_rows: Int, removed: U64
 ) -> None:
     """Scan the next `budget_rows` rows of a circular sweep over the table, and free the expired rows.
@@ -77,33 +77,33 @@ def expire(
             hand = 0
         if is_live(t, layout, hand):
             fid = load(t.keys, hand * (layout.stride // 2))
-            if is_overdue(t, layout, policies, hand, fid, clock_s):
-                _free(t, layout, fid, mix64(fid), removed)
+            if is_row_expired(t, layout, policies, hand, fid, clock_s):
+                _free_and_record(t, layout, fid, mix64(fid), removed)
                 t.counters[EXPIRED] += 1
         hand += 1
     t.counters[HAND] = hand
 
 
 @kernel
-def count_overdue(t: TableArrays, layout: RowLayout, policies: SlotPolicies, clock_s: Int) -> Int:
+def count_expired(t: TableArrays, layout: RowLayout, policies: SlotPolicies, clock_s: Int) -> Int:
     """Count the rows that have expired at clock_s."""
     overdue = 0
     for row in range(t.counters[NEXT_ROW]):
         if is_live(t, layout, row):
             fid = load(t.keys, row * (layout.stride // 2))
-            overdue += is_overdue(t, layout, policies, row, fid, clock_s)
+            overdue += is_row_expired(t, layout, policies, row, fid, clock_s)
     return overdue
 
 
 @inlined
-def _last_use(t: TableArrays, layout: RowLayout, row: Int) -> np.uint64:
+def _recency_key(t: TableArrays, layout: RowLayout, row: Int) -> np.uint64:
     """Return a row's last-seen time, followed by the stamp of its last change (TableRows.next_epoch)."""
     seen_s = np.uint64(load(t.meta, row * layout.stride + layout.last_seen_at))
     return seen_s << _SHIFT_32 | np.uint64(load(t.meta, row * layout.stride + layout.epoch_at))
 
 
 @inlined
-def _oldest(t: TableArrays, layout: RowLayout, hand: Int) -> tuple[Int, Int]:
+def _oldest_row(t: TableArrays, layout: RowLayout, hand: Int) -> tuple[Int, Int]:
     """Return the least recently used row of the sample that starts at `hand`, or -1, and the sample's end."""
     oldest: Int = np.int64(-1)
     used, least, compared = t.counters[NEXT_ROW], _NEVER, 0
@@ -111,14 +111,14 @@ def _oldest(t: TableArrays, layout: RowLayout, hand: Int) -> tuple[Int, Int]:
         # A full table has no free rows, so this loop needs no branches.
         for k in range(_EVICTION_SAMPLE):
             prefetch_line(t.meta, (hand + k + _ROWS_AHEAD) * layout.stride + layout.epoch_at)
-            use = _last_use(t, layout, hand + k)
+            use = _recency_key(t, layout, hand + k)
             oldest, least = hand + k if use < least else oldest, min(use, least)
         return oldest, hand + _EVICTION_SAMPLE
     for _ in range(used):
         if hand >= used:
             hand = np.int64(0)
         if is_live(t, layout, hand):
-            use = _last_use(t, layout, hand)
+            use = _recency_key(t, layout, hand)
             oldest, least = hand if use < least else oldest, min(use, least)
             compared += 1
         hand += 1
@@ -130,15 +130,17 @@ def _oldest(t: TableArrays, layout: RowLayout, hand: Int) -> tuple[Int, Int]:
 @inlined
 def evict_one(t: TableArrays, layout: RowLayout, policies: SlotPolicies, removed: U64) -> None:
     """Evict the least recently seen row of a sample, and append its feature ID to `removed`."""
-    oldest, hand = _oldest(t, layout, t.counters[HAND])
+    oldest, hand = _oldest_row(t, layout, t.counters[HAND])
     t.counters[HAND] = hand
     if oldest >= 0:
         # Sampling twice costs less than waiting for the index entry of the next row to evict.
-        prefetch_lines(t, mix64(load(t.keys, _oldest(t, layout, hand)[0] * (layout.stride // 2))))
+        prefetch_lines(
+            t, mix64(load(t.keys, _oldest_row(t, layout, hand)[0] * (layout.stride // 2)))
+        )
         fid = load(t.keys, oldest * (layout.stride // 2))
-        overdue = is_overdue(t, layout, policies, oldest, fid, t.counters[CLOCK_S])
+        overdue = is_row_expired(t, layout, policies, oldest, fid, t.counters[CLOCK_S])
         t.counters[EXPIRED if overdue else EVICTED] += 1
-        _free(t, layout, fid, mix64(fid), removed)
+        _free_and_record(t, layout, fid, mix64(fid), removed)
 
 
 @kernel

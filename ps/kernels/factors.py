@@ -13,7 +13,7 @@ from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.kalman import MATURE_VARIANCE, mature_variance, step_variance
-from trilith.ps.kernels.lanes import LANES, lane, lanes_of, load_lanes, store_lanes
+from trilith.ps.kernels.lanes import LANES, broadcast, extract_lane, load_lanes, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 
 _ZERO = np.float32(0.0)
@@ -28,10 +28,10 @@ def _squared_distance(pooled: F32, sums_at: Int, at: Int, dim: Int) -> np.float3
     while i + LANES <= dim:
         apart = load_lanes(pooled, sums_at + i) - load_lanes(pooled, at + i)
         squares = apart * apart
-        a = a + lane(squares, 0) + lane(squares, 4)
-        b = b + lane(squares, 1) + lane(squares, 5)
-        c = c + lane(squares, 2) + lane(squares, 6)
-        d = d + lane(squares, 3) + lane(squares, 7)
+        a = a + extract_lane(squares, 0) + extract_lane(squares, 4)
+        b = b + extract_lane(squares, 1) + extract_lane(squares, 5)
+        c = c + extract_lane(squares, 2) + extract_lane(squares, 6)
+        d = d + extract_lane(squares, 3) + extract_lane(squares, 7)
         i += LANES
     if i + 4 <= dim:
         p = load(pooled, sums_at + i) - load(pooled, at + i)
@@ -72,8 +72,10 @@ def pool_vectors(
             if row >= 0:
                 vector = load_lanes(t.words, row * layout.stride + layout.weights_at + 1 + d)
                 at = load(field_of, i) * dim + d
-                store_lanes(pooled, at, load_lanes(pooled, at) + lanes_of(load(values, i)) * vector)
-        sums = squares = lanes_of(_ZERO)
+                store_lanes(
+                    pooled, at, load_lanes(pooled, at) + broadcast(load(values, i)) * vector
+                )
+        sums = squares = broadcast(_ZERO)
         for f in range(fields):
             own = load_lanes(pooled, f * dim + d)
             sums, squares = sums + own, squares + own * own
@@ -139,10 +141,10 @@ def step_vectors(
         rate = step_variance(variance, floor)
         scale = rate * value * damped
         at, d = row * layout.stride + layout.weights_at + 1, np.int64(0)
-        products, dot = lanes_of(_ZERO), _ZERO
+        products, dot = broadcast(_ZERO), _ZERO
         while d + LANES <= dim:
             slopes = load_lanes(pooled, sums_at + d) - load_lanes(pooled, f * dim + d)
-            weights = load_lanes(t.words, at + d) - lanes_of(scale) * slopes
+            weights = load_lanes(t.words, at + d) - broadcast(scale) * slopes
             store_lanes(t.words, at + d, weights)
             products = products + weights * slopes
             d += LANES
@@ -155,7 +157,11 @@ def step_vectors(
         seen = rate * value * value * flat * load(distances, f) / np.float32(dim)
         lowered = min(variance / (_ONE + seen), initial)
         if lowered < MATURE_VARIANCE * floor:
-            dot += (lane(products, 0) + lane(products, 4)) + (lane(products, 2) + lane(products, 6))
-            dot += (lane(products, 1) + lane(products, 5)) + (lane(products, 3) + lane(products, 7))
+            dot += (extract_lane(products, 0) + extract_lane(products, 4)) + (
+                extract_lane(products, 2) + extract_lane(products, 6)
+            )
+            dot += (extract_lane(products, 1) + extract_lane(products, 5)) + (
+                extract_lane(products, 3) + extract_lane(products, 7)
+            )
             lowered = mature_variance(variance, lowered, value * damped * dot, _ONE, floor, initial)
         store(t.words, variance_at, lowered)

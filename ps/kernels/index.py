@@ -56,7 +56,7 @@ _TAG_MASK = np.uint64(0xFFFF)
 # The load at which the index grows, in 1/256 entries per line: about 86 % of the 10 positions.
 _SPLIT_LOAD_256 = 2202
 BYTES_PER_ROW = 64 * 256 / _SPLIT_LOAD_256
-# thin_out() grows an index to this many entries per line, but not beyond 64 MiB.
+# grow_index() grows an index to this many entries per line, but not beyond 64 MiB.
 _SPARSE_LOAD = 4
 _SPARSE_LINES = 1 << 20
 _MAX_KICKS = 512
@@ -69,46 +69,46 @@ FIRST_LINES = 16
 _FORCED_LINES = 64
 
 
-def _most_lines(n_rows: Int) -> Int:
+def _max_index_lines(n_rows: Int) -> Int:
     return FIRST_LINES + n_rows * 256 // _SPLIT_LOAD_256 + n_rows // 100 + _FORCED_LINES
 
 
-_line_limit = inlined(_most_lines)
+_line_limit = inlined(_max_index_lines)
 
 
 def index_bytes(capacity_rows: int) -> tuple[int, int]:
     """Return the size in bytes of a hash index for `capacity_rows` rows, and its overflow list's offset."""
-    stash_at = int(_most_lines(capacity_rows)) * ROWS_PER_LINE
+    stash_at = int(_max_index_lines(capacity_rows)) * ROWS_PER_LINE
     return (stash_at + capacity_rows) * 4, stash_at
 
 
-def lines_for(rows: int) -> tuple[int, int]:
+def index_size_for_rows(rows: int) -> tuple[int, int]:
     """Return the bucket count and hash mask of a hash index that holds `rows` rows without growing."""
     lines = max(FIRST_LINES, -(-rows * 256 // _SPLIT_LOAD_256))
     return lines, (1 << (lines.bit_length() - 1)) - 1
 
 
 @inlined
-def tag_of(mixed: np.uint64) -> np.uint16:
+def hash_tag(mixed: np.uint64) -> np.uint16:
     """Return the nonzero 16-bit fingerprint of a key's hash, which filters the entries of an index bucket."""
     tag = (mixed >> _SHIFT_32) & _TAG_MASK
     return np.uint16(max(tag, np.uint64(1)))
 
 
 @inlined
-def first_bits(mixed: np.uint64) -> Int:
+def first_line_hash(mixed: np.uint64) -> Int:
     """Return the hash bits that select the first of a key's two possible index buckets."""
     return np.int64(mixed & _LOW_32)
 
 
 @inlined
-def second_bits(mixed: np.uint64) -> Int:
+def second_line_hash(mixed: np.uint64) -> Int:
     """Return the hash bits that select a key's second index bucket, which is used if the first is full."""
     return np.int64((mixed * _SECOND) >> _SHIFT_32)
 
 
 @inlined
-def address(bits: Int, low: Int, lines: Int) -> Int:
+def home_line(bits: Int, low: Int, lines: Int) -> Int:
     """Map hash bits to one of `lines` index buckets by linear hashing. `low` is counters[LOW_MASK]."""
     line = bits & (2 * low + 1)
     return line if line < lines else bits & low
@@ -117,13 +117,13 @@ def address(bits: Int, low: Int, lines: Int) -> Int:
 @inlined
 def first_line(mixed: np.uint64, t: HasRows) -> Int:
     """Return the first of the two index buckets that can hold the key with the hash `mixed`."""
-    return address(first_bits(mixed), load(t.counters, LOW_MASK), load(t.counters, N_LINES))
+    return home_line(first_line_hash(mixed), load(t.counters, LOW_MASK), load(t.counters, N_LINES))
 
 
 @inlined
 def second_line(mixed: np.uint64, t: HasRows) -> Int:
     """Return the second of the two index buckets that can hold the key with the hash `mixed`."""
-    return address(second_bits(mixed), load(t.counters, LOW_MASK), load(t.counters, N_LINES))
+    return home_line(second_line_hash(mixed), load(t.counters, LOW_MASK), load(t.counters, N_LINES))
 
 
 @inlined
@@ -162,7 +162,7 @@ def _find_in_lines(
     t: HasRows, key_stride: Int, fid: np.uint64, mixed: np.uint64
 ) -> tuple[Int, Int]:
     """Return the (bucket, position) of a feature ID in the index. The position is -1 if it is absent."""
-    tag = tag_of(mixed)
+    tag = hash_tag(mixed)
     line = first_line(mixed, t)
     place = _find_in_line(t, key_stride, line, tag, fid)
     if place < 0:
@@ -182,7 +182,7 @@ def _find_in_stash(t: HasRows, key_stride: Int, fid: np.uint64) -> Int:
 
 
 @inlined
-def find(
+def find_row(
     t: HasRows,
     key_stride: Int,
     fid: np.uint64,
@@ -197,7 +197,7 @@ def find(
 
 
 @inlined
-def _put(
+def _write_entry(
     t: HasRows,
     line: Int,
     place: Int,
@@ -209,16 +209,16 @@ def _put(
 
 
 @inlined
-def _empty_place(t: HasRows, line: Int) -> Int:
+def _find_empty_place(t: HasRows, line: Int) -> Int:
     mask = match_tags(t.tags, line * TAGS_PER_LINE, _EMPTY) & ANY_PLACE
     return lowest_bit(mask) if mask != 0 else np.int64(-1)
 
 
 @inlined
-def prefetch_place(t: HasRows, mixed: np.uint64) -> None:
+def prefetch_insert_line(t: HasRows, mixed: np.uint64) -> None:
     """Prefetch the index bucket that a new key would go into. The key's first bucket should be in cache."""
     first = first_line(mixed, t)
-    line = first if _empty_place(t, first) >= 0 else second_line(mixed, t)
+    line = first if _find_empty_place(t, first) >= 0 else second_line(mixed, t)
     prefetch_line(t.tags, line * TAGS_PER_LINE)
 
 
@@ -229,7 +229,7 @@ def _other_line(mixed: np.uint64, line: Int, t: HasRows) -> Int:
 
 
 @inlined
-def _kick(
+def _cuckoo_insert(
     t: HasRows,
     key_stride: Int,
     line: Int,
@@ -250,23 +250,23 @@ def _kick(
             prefetch_line(t.keys, row_at(t, line, soon) * key_stride)
             moved = row_at(t, line, place)
             other = _other_line(mix64(load(t.keys, moved * key_stride)), line, t)
-            free = _empty_place(t, other) if other != line else np.int64(-1)
+            free = _find_empty_place(t, other) if other != line else np.int64(-1)
             if free >= 0:
-                _put(t, other, free, load(t.tags, line * TAGS_PER_LINE + place), moved)
-                _put(t, line, place, tag, row)
+                _write_entry(t, other, free, load(t.tags, line * TAGS_PER_LINE + place), moved)
+                _write_entry(t, line, place, tag, row)
                 t.counters[KICKS] += 1
                 return True
         # All alternative lines are full. Displace an entry (a different position each step) and reinsert it.
         place = np.int64((line + step) % PLACES)
         victim = row_at(t, line, place)
         victim_tag = load(t.tags, line * TAGS_PER_LINE + place)
-        _put(t, line, place, tag, row)
+        _write_entry(t, line, place, tag, row)
         t.counters[KICKS] += 1
         tag, row = victim_tag, victim
         line = _other_line(mix64(load(t.keys, row * key_stride)), line, t)
-        free = _empty_place(t, line)
+        free = _find_empty_place(t, line)
         if free >= 0:
-            _put(t, line, free, tag, row)
+            _write_entry(t, line, free, tag, row)
             return True
     t.counters[HELD_TAG] = np.int64(tag)
     t.counters[HELD_ROW] = row
@@ -295,13 +295,13 @@ def _split_one_line(
             mixed = mix64(load(t.keys, row * key_stride))
             first = first_line(mixed, t)
             if first == new or (first != source and second_line(mixed, t) == new):
-                _put(t, new, free, tag, row)
+                _write_entry(t, new, free, tag, row)
                 store(t.tags, source * TAGS_PER_LINE + place, _EMPTY)
                 free += 1
 
 
 @inlined
-def thin_out(t: HasRows, key_stride: Int, most_lines: Int) -> None:
+def grow_index(t: HasRows, key_stride: Int, most_lines: Int) -> None:
     """Grow a small index by up to `most_lines` more than its load requires.
 
     In a sparse index, few keys need their second line or displace other keys (ADR 0102).
@@ -313,7 +313,7 @@ def thin_out(t: HasRows, key_stride: Int, most_lines: Int) -> None:
 
 
 @inlined
-def insert(
+def insert_entry(
     t: HasRows,
     key_stride: Int,
     mixed: np.uint64,
@@ -326,17 +326,17 @@ def insert(
     while (t.counters[LIVE] + 1) * 256 > t.counters[N_LINES] * _SPLIT_LOAD_256:
         _split_one_line(t, key_stride)
     t.counters[LIVE] += 1
-    tag = tag_of(mixed)
+    tag = hash_tag(mixed)
     while True:
         line = first_line(mixed, t)
-        free = _empty_place(t, line)
+        free = _find_empty_place(t, line)
         if free < 0:
             line = second_line(mixed, t)
-            free = _empty_place(t, line)
+            free = _find_empty_place(t, line)
         if free >= 0:
-            _put(t, line, free, tag, row)
+            _write_entry(t, line, free, tag, row)
             return
-        if _kick(t, key_stride, line, tag, row):
+        if _cuckoo_insert(t, key_stride, line, tag, row):
             return
         tag = np.uint16(t.counters[HELD_TAG])
         row = t.counters[HELD_ROW]
@@ -350,7 +350,7 @@ def insert(
 
 
 @inlined
-def remove(
+def remove_entry(
     t: HasRows,
     key_stride: Int,
     fid: np.uint64,

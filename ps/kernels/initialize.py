@@ -30,24 +30,24 @@ _MEAN_OF_12 = 12 * 65535 // 2
 
 
 @inlined
-def _stream_of(seed: np.uint64, fid: np.uint64) -> np.uint64:
+def _random_stream(seed: np.uint64, fid: np.uint64) -> np.uint64:
     return mix64(mix64(seed + _GOLDEN) ^ fid)
 
 
 @inlined
-def _draw(stream: np.uint64, counter: np.uint64) -> np.uint64:
+def _random_bits(stream: np.uint64, counter: np.uint64) -> np.uint64:
     return mix64(stream + (counter + np.uint64(1)) * _GOLDEN)
 
 
 @inlined
-def _uniform(stream: np.uint64, column: np.uint64) -> np.float32:
+def _sample_uniform(stream: np.uint64, column: np.uint64) -> np.float32:
     """Return a uniform odd multiple of 2^-24 in (-1, 1), which is symmetric and exact in float32."""
-    top = np.int64(_draw(stream, column) >> _SHIFT_40)
+    top = np.int64(_random_bits(stream, column) >> _SHIFT_40)
     return np.float32(2 * top + 1 - _24_BITS) * np.float32(2.0**-24)
 
 
 @inlined
-def _sum_of_four(bits: np.uint64) -> Int:
+def _sum_16_bit_parts(bits: np.uint64) -> Int:
     return np.int64(
         (bits & _LOW_16)
         + ((bits >> _SHIFT_16) & _LOW_16)
@@ -57,16 +57,16 @@ def _sum_of_four(bits: np.uint64) -> Int:
 
 
 @inlined
-def _normal(stream: np.uint64, column: np.uint64) -> np.float32:
+def _sample_normal(stream: np.uint64, column: np.uint64) -> np.float32:
     """Return the sum of twelve 16-bit uniforms (Irwin-Hall): mean 0, variance 1, kurtosis 2.9, |x| < 6.
 
     The integer sum has variance 2^32 - 1, so dividing by 2^16 normalizes it.
     """
     first = column * _DRAWS
     total = (
-        _sum_of_four(_draw(stream, first))
-        + _sum_of_four(_draw(stream, first + np.uint64(1)))
-        + _sum_of_four(_draw(stream, first + np.uint64(2)))
+        _sum_16_bit_parts(_random_bits(stream, first))
+        + _sum_16_bit_parts(_random_bits(stream, first + np.uint64(1)))
+        + _sum_16_bit_parts(_random_bits(stream, first + np.uint64(2)))
     )
     return np.float32(total - _MEAN_OF_12) * np.float32(2.0**-16)
 
@@ -90,10 +90,10 @@ def init_weights(
     for column in range(zeros):
         store(words, w_at + column, np.float32(0.0))
     if kind == UNIFORM:
-        stream = _stream_of(seed, fid)
+        stream = _random_stream(seed, fid)
         for column in range(zeros, width):
-            store(words, w_at + column, scale * _uniform(stream, np.uint64(column)))
+            store(words, w_at + column, scale * _sample_uniform(stream, np.uint64(column)))
     elif kind == NORMAL:
-        stream = _stream_of(seed, fid)
+        stream = _random_stream(seed, fid)
         for column in range(zeros, width):
-            store(words, w_at + column, scale * _normal(stream, np.uint64(column)))
+            store(words, w_at + column, scale * _sample_normal(stream, np.uint64(column)))

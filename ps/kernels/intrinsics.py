@@ -25,7 +25,7 @@ def address_of(context: Any, builder: Any, array_type: Any, array: Any, index: A
     return builder.gep(view.data, [index])
 
 
-def _prefetch(builder: Any, pointer: Any) -> None:
+def _emit_prefetch(builder: Any, pointer: Any) -> None:
     i32 = ir.IntType(32)
     prefetch = cgutils.get_or_insert_function(
         builder.module,
@@ -44,7 +44,7 @@ def prefetch_line(typingctx: Any, array: Any, index: Any) -> Any:
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         pointer = address_of(context, builder, signature.args[0], args[0], args[1])
-        _prefetch(builder, builder.bitcast(pointer, cgutils.voidptr_t))
+        _emit_prefetch(builder, builder.bitcast(pointer, cgutils.voidptr_t))
         return context.get_dummy_value()
 
     return sig, codegen
@@ -155,7 +155,7 @@ def count_bits(typingctx: Any, mask: Any) -> Any:
     return sig, codegen
 
 
-def _move(builder: Any, target: Any, source: Any, at: Any, words: int) -> None:
+def _emit_word_copy(builder: Any, target: Any, source: Any, at: Any, words: int) -> None:
     """Emit one load and one store that copy `words` 32-bit words at offset `at`."""
     lanes = ir.VectorType(ir.FloatType(), words).as_pointer()
     moved = builder.load(builder.bitcast(builder.gep(source, [at]), lanes), align=4)
@@ -170,7 +170,7 @@ def copy_16_floats(typingctx: Any, target: Any, target_at: Any, source: Any, sou
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         source_pointer = address_of(context, builder, signature.args[2], args[2], args[3])
         target_pointer = address_of(context, builder, signature.args[0], args[0], args[1])
-        _move(builder, target_pointer, source_pointer, ir.IntType(64)(0), 16)
+        _emit_word_copy(builder, target_pointer, source_pointer, ir.IntType(64)(0), 16)
         return context.get_dummy_value()
 
     return sig, codegen
@@ -190,7 +190,7 @@ def copy_words(
         i64, count = ir.IntType(64), args[4]
         source_pointer = address_of(context, builder, signature.args[2], args[2], args[3])
         target_pointer = address_of(context, builder, signature.args[0], args[0], args[1])
-        move = partial(_move, builder, target_pointer, source_pointer)
+        move = partial(_emit_word_copy, builder, target_pointer, source_pointer)
         done = builder.append_basic_block()
         for words in (16, 8, 4, 2, 1):
             with builder.if_then(builder.icmp_signed(">=", count, i64(words))):
@@ -239,7 +239,7 @@ def add_16_floats(
 
 
 @intrinsic
-def add_two_of_16_floats(
+def add_scaled_sum_16(
     typingctx: Any,
     target: Any,
     target_at: Any,

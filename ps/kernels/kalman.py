@@ -88,7 +88,7 @@ def mature_variance(
 
 
 @inlined
-def kalman(
+def kalman_step(
     words: np.ndarray,
     w_at: Int,
     s_at: Int,
@@ -136,7 +136,7 @@ def kalman(
 
 
 @inlined
-def running_mean(
+def update_mean(
     words: np.ndarray,
     w_at: Int,
     width: Int,

@@ -60,28 +60,28 @@ def store_lanes(typingctx: Any, array: Any, index: Any, lanes: Any) -> Any:
 
 
 @intrinsic
-def lanes_of(typingctx: Any, value: Any) -> Any:
+def broadcast(typingctx: Any, value: Any) -> Any:
     """Broadcast a float to all lanes of a SIMD vector."""
     return _lanes(types.float32), lambda _context, builder, _, args: splat(builder, args[0], LANES)
 
 
 @intrinsic
-def lane(typingctx: Any, lanes: Any, index: Any) -> Any:
+def extract_lane(typingctx: Any, lanes: Any, index: Any) -> Any:
     """Extract one float from a SIMD vector."""
     signature = types.float32(_lanes, types.int64)
     return signature, lambda _context, builder, _, args: builder.extract_element(*args)
 
 
-def _define(operation: Any, instruction: str) -> None:
+def _define_lane_operator(operation: Any, instruction: str) -> None:
     @extending.type_callable(operation)  # type: ignore[untyped-decorator]
-    def _typed(_context: Any) -> Any:
+    def _infer_type(_context: Any) -> Any:
         return lambda left, right: _lanes if left == right == _lanes else None
 
     @extending.lower_builtin(operation, _LanesType, _LanesType)  # type: ignore[untyped-decorator]
-    def _lowered(_context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+    def _lower_operator(_context: Any, builder: Any, _signature: Any, args: Any) -> Any:
         return getattr(builder, instruction)(*args)
 
 
-_define(operator.add, "fadd")
-_define(operator.sub, "fsub")
-_define(operator.mul, "fmul")
+_define_lane_operator(operator.add, "fadd")
+_define_lane_operator(operator.sub, "fsub")
+_define_lane_operator(operator.mul, "fmul")

@@ -10,15 +10,15 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.ps.kernels.example_rows import begin_run, find_rows, make_rows
+from trilith.ps.kernels.example_rows import create_missing_rows, find_rows, prepare_chunk_rows
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.lanes import LANES, lanes_of, store_lanes
+from trilith.ps.kernels.lanes import LANES, broadcast, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
-from trilith.ps.kernels.losses import probability_of, sigmoid, weight_of
+from trilith.ps.kernels.losses import loss_example_weight, loss_probability, sigmoid
 from trilith.ps.kernels.optimize import apply_gradient, ftrl_step
 from trilith.ps.kernels.policy import SlotPolicies
 from trilith.ps.kernels.push import update_row
-from trilith.ps.kernels.rows import see
+from trilith.ps.kernels.rows import mark_seen
 
 _ZERO = np.float32(0.0)
 # Per-fid columns of an example, stored consecutively in scratch memory: weight, z and n.
@@ -30,7 +30,7 @@ def _read_rows(t: TableArrays, layout: RowLayout, rows: I64, columns: F32) -> No
     """Copy an example's weights and FTRL state to the scratch array `columns`. Missing rows read as zeros."""
     n, height = rows.shape[0], columns.shape[0] // COLUMNS
     for column in range(COLUMNS):
-        store_lanes(columns, column * height + n // LANES * LANES, lanes_of(_ZERO))
+        store_lanes(columns, column * height + n // LANES * LANES, broadcast(_ZERO))
     for i in range(n):
         row = load(rows, i)
         at = max(row, 0) * layout.stride + layout.weights_at
@@ -40,7 +40,7 @@ def _read_rows(t: TableArrays, layout: RowLayout, rows: I64, columns: F32) -> No
 
 
 @inlined
-def _ftrl_rows(
+def _apply_ftrl_to_rows(
     t: TableArrays,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -70,7 +70,7 @@ def _ftrl_rows(
     for i in range(n):
         row = load(rows, i)
         if row >= 0:
-            see(t, layout, row, now_s, epoch)
+            mark_seen(t, layout, row, now_s, epoch)
             at = row * layout.stride + layout.weights_at
             for column in range(COLUMNS):
                 store(t.words, at + column, load(columns, column * height + i))
@@ -133,7 +133,7 @@ def learn_logistic(
         begin, end = load(offsets, example), load(offsets, example + 1)
         if example >= run_end:
             run_begin = load(offsets, run_end)
-            run_end, are_made = begin_run(
+            run_end, are_made = prepare_chunk_rows(
                 t,
                 layout,
                 policies,
@@ -155,7 +155,7 @@ def learn_logistic(
         if not are_made and only_predicts:
             find_rows(t, layout, policies, fids[begin:end], own)
         is_ready = are_made or only_predicts
-        has_evicted = not is_ready and make_rows(
+        has_evicted = not is_ready and create_missing_rows(
             t,
             layout,
             policies,
@@ -185,19 +185,19 @@ def learn_logistic(
         if logits.shape[0]:
             logit += load(logits, example)
         probability = sigmoid(logit)
-        store(probabilities, step, probability_of(loss, probability))
+        store(probabilities, step, loss_probability(loss, probability))
 
         if only_predicts or probability != probability:
             # Opposite infinite logits produce NaN, which must not reach any row.
             continue
         label = load(labels, example)
-        error = weight_of(loss, probability, label) * (probability - label)
+        error = loss_example_weight(loss, probability, label) * (probability - label)
         if importance.shape[0]:
             if load(importance, example) == _ZERO:
                 continue
             error *= load(importance, example)
         if side_by_side:
-            _ftrl_rows(t, layout, policies, own, error, now_s, epoch, columns)
+            _apply_ftrl_to_rows(t, layout, policies, own, error, now_s, epoch, columns)
         for i in range(begin, begin if side_by_side else end):
             row = load(own, i - begin)
             if row >= 0:

@@ -22,11 +22,11 @@ from trilith.ps.kernels.index import (
     ROWS_AT,
     STASHED,
     TAGS_PER_LINE,
-    address,
-    find,
-    first_bits,
-    second_bits,
-    tag_of,
+    find_row,
+    first_line_hash,
+    hash_tag,
+    home_line,
+    second_line_hash,
 )
 from trilith.ps.kernels.intrinsics import (
     load,
@@ -54,7 +54,7 @@ _WORDS_PER_LINE = 16
 
 
 @inlined
-def prefetch_rest(t: HasRows, stride: Int, reach: Int, row: Int) -> None:
+def prefetch_tail(t: HasRows, stride: Int, reach: Int, row: Int) -> None:
     """Prefetch the cache lines of a row after the first."""
     for word in range(_WORDS_PER_LINE, reach, _WORDS_PER_LINE):
         prefetch_line(t.words, row * stride + word)
@@ -72,7 +72,9 @@ def _hash_group(t: HasRows, fids: U64, begin: Int, end: Int, mixed: U64, found: 
     for k in range(end - begin):
         bits = mix64(load(fids, begin + k))
         store(mixed, at + k, bits)
-        store(found, _LINES_AT + at + k, address(first_bits(bits), low, lines) * TAGS_PER_LINE)
+        store(
+            found, _LINES_AT + at + k, home_line(first_line_hash(bits), low, lines) * TAGS_PER_LINE
+        )
     for k in range(at, at + end - begin):
         prefetch_line(t.tags, load(found, _LINES_AT + k))
 
@@ -88,12 +90,12 @@ def _match_first_lines(
     at = begin & _WRAP
     for k in range(at, at + end - begin):
         line = load(found, _LINES_AT + k)
-        mask = match_tags(t.tags, line, tag_of(load(mixed, k))) & ANY_PLACE
+        mask = match_tags(t.tags, line, hash_tag(load(mixed, k))) & ANY_PLACE
         hit = mask != 0
         # Without a match, this reads the line's 4 unused bytes, which are always 0.
         row = np.int64(load(t.rows, line // 2 + ROWS_AT + lowest_bit(mask | _NO_PLACE)))
         prefetch_line(t.words, row * stride)
-        prefetch_rest(t, stride, reach, row)
+        prefetch_tail(t, stride, reach, row)
         store(found, k, row if hit else np.int64(-1))
         store(found, pending_at + pending, np.int64(k))
         pending += not hit
@@ -101,7 +103,7 @@ def _match_first_lines(
     low, lines = load(t.counters, LOW_MASK), load(t.counters, N_LINES)
     for listed in range(pending_at, pending_at + pending):
         k = load(found, listed)
-        line = address(second_bits(load(mixed, k)), low, lines) * TAGS_PER_LINE
+        line = home_line(second_line_hash(load(mixed, k)), low, lines) * TAGS_PER_LINE
         store(found, _LINES_AT + k, line)
         prefetch_line(t.tags, line)
 
@@ -116,11 +118,11 @@ def _match_second_lines(
     for at in range(pending_at, pending_at + load(found, _PENDING_COUNT + half)):
         k = load(found, at)
         line = load(found, _LINES_AT + k)
-        mask = match_tags(t.tags, line, tag_of(load(mixed, k))) & ANY_PLACE
+        mask = match_tags(t.tags, line, hash_tag(load(mixed, k))) & ANY_PLACE
         if mask != 0:
             row = np.int64(load(t.rows, line // 2 + ROWS_AT + lowest_bit(mask)))
             prefetch_line(t.words, row * stride)
-            prefetch_rest(t, stride, reach, row)
+            prefetch_tail(t, stride, reach, row)
             store(found, k, row)
 
 
@@ -170,5 +172,5 @@ def verified_row(t: HasRows, key_stride: Int, fids: U64, i: Int, mixed: U64, fou
         else load(t.counters, STASHED) > 0
     )
     if elsewhere:
-        row = find(t, key_stride, load(fids, i), load(mixed, i & _WRAP))
+        row = find_row(t, key_stride, load(fids, i), load(mixed, i & _WRAP))
     return row

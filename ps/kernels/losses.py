@@ -40,7 +40,7 @@ def sigmoid(logit: np.float32) -> np.float32:
 
 
 @inlined
-def probability_of(loss: Int, probability: np.float32) -> np.float32:
+def loss_probability(loss: Int, probability: np.float32) -> np.float32:
     """Convert the sigmoid of a logit to the predicted probability under a binary loss."""
     if loss == FAKE_NEGATIVE_CALIBRATION:
         return np.float32(min(probability / max(_ONE - probability, _LEAST_RATE), _ONE))
@@ -48,7 +48,7 @@ def probability_of(loss: Int, probability: np.float32) -> np.float32:
 
 
 @inlined
-def weight_of(loss: Int, probability: np.float32, label: np.float32) -> np.float32:
+def loss_example_weight(loss: Int, probability: np.float32, label: np.float32) -> np.float32:
     """Return the factor by which a binary loss weights an example. Gradients treat it as a constant."""
     if loss == FAKE_NEGATIVE_WEIGHTED:
         return np.float32((_ONE + probability) * (_ONE if label > _ZERO else _ONE - probability))
@@ -77,17 +77,17 @@ def base_logit(loss: Int, known: np.ndarray) -> np.float32:
 
 
 @inlined
-def prediction_of(loss: Int, logit: np.float32, known: np.ndarray) -> np.float32:
+def logit_to_prediction(loss: Int, logit: np.float32, known: np.ndarray) -> np.float32:
     """Convert a logit to the predicted label under the given loss."""
     if loss == SQUARED:
         return np.float32(load(known, 1) + _HALF * np.float32(math.sqrt(load(known, 2))) * logit)
     if loss >= WEIGHTED_LOGISTIC:
         return bounded_exp(logit)
-    return probability_of(loss, sigmoid(logit))
+    return loss_probability(loss, sigmoid(logit))
 
 
 @inlined
-def _variance(loss: Int, mean: np.float32) -> np.float32:
+def _label_variance(loss: Int, mean: np.float32) -> np.float32:
     """Return the variance of a label with this mean, under the distribution that the loss assumes."""
     return np.float32(mean if loss == POISSON else mean * (_ONE + mean))
 
@@ -118,7 +118,7 @@ def record_label(
             store(known, 2, spread + share * ((label - mean) * (label - moved) - spread))
         elif before > _ZERO:
             expected = max(prediction, _LEAST_SHARE * moved, _LEAST_MEAN)
-            found = (label - prediction) * (label - prediction) / _variance(loss, expected)
+            found = (label - prediction) * (label - prediction) / _label_variance(loss, expected)
             noise = load(known, 2)
             store(known, 2, noise + share * (found - noise))
         else:
@@ -127,7 +127,7 @@ def record_label(
 
 
 @inlined
-def slope_of(
+def loss_derivatives(
     loss: Int, logit: np.float32, label: np.float32, count: np.float32, known: np.ndarray
 ) -> tuple[np.float32, np.float32, np.float32]:
     """Return (gradient, expected curvature, logit distance to the label) for `count` identical examples.
@@ -136,7 +136,7 @@ def slope_of(
     """
     if loss < WEIGHTED_LOGISTIC:
         probability = sigmoid(logit)
-        count *= weight_of(loss, probability, label)
+        count *= loss_example_weight(loss, probability, label)
         curvature = count * probability * (_ONE - probability)
         return count * (probability - label), curvature, _FAR
     if loss == SQUARED:

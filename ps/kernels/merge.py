@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import F32, I32, I64, U8, U32, U64, Int
-from trilith.base.jit.decorators import called_with, inlined, kernel
+from trilith.base.jit.decorators import inlined, kernel, with_signature
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.routing import bucket_of_fid
@@ -24,7 +24,7 @@ _AHEAD = 12  # prefetch distance in rows: about as many as memory can have in fl
 
 
 @inlined
-def _entry_of(index: np.ndarray, fids: np.ndarray, fid: np.uint64) -> np.int64:
+def _find_index_position(index: np.ndarray, fids: np.ndarray, fid: np.uint64) -> np.int64:
     """Return the hash table position of a feature ID, or the empty position where it would be inserted."""
     mask = index.shape[0] - 1
     slot = np.int64(mix64(fid)) & mask
@@ -55,12 +55,12 @@ def fill_index(index: I32, fids: U64, n: Int) -> None:
     for entry in range(n):
         soon = load(fids, min(entry + 2 * _AHEAD, n - 1))
         prefetch_line(index, np.int64(mix64(soon)) & (index.shape[0] - 1))
-        store(index, _entry_of(index, fids, load(fids, entry)), np.int32(entry))
+        store(index, _find_index_position(index, fids, load(fids, entry)), np.int32(entry))
 
 
-@called_with(read_only="removed new_fids new_last_seen_s new_weights new_state")
+@with_signature(read_only="removed new_fids new_last_seen_s new_weights new_state")
 @kernel
-def absorb(
+def merge_into_change_set(
     index: I32,
     fids: U64,
     kinds: U8,
@@ -89,7 +89,7 @@ def absorb(
         bucket = bucket_of_fid(fid)
         if bucket < first_bucket or bucket >= end_bucket:
             continue
-        slot = _entry_of(index, fids, fid)
+        slot = _find_index_position(index, fids, fid)
         entry: Int = np.int64(load(index, slot))
         if entry < 0:
             entry = n
@@ -108,7 +108,7 @@ def absorb(
         bucket = bucket_of_fid(fid)
         if bucket < first_bucket or bucket >= end_bucket:
             continue
-        slot = _entry_of(index, fids, fid)
+        slot = _find_index_position(index, fids, fid)
         entry = np.int64(load(index, slot))
         if entry < 0:
             entry = n
@@ -123,7 +123,7 @@ def absorb(
 
 
 @kernel
-def overlay(
+def overlay_changes(
     index: I32,
     matched_rows: I64,
     matched: I64,
@@ -152,13 +152,13 @@ def overlay(
     for i in range(begin, end):
         prefetch_line(changed_fids, load(order, min(i + 2 * _AHEAD, end - 1)))
         entry = load(order, i)
-        slot = _entry_of(index, changed_fids, load(changed_fids, entry))
+        slot = _find_index_position(index, changed_fids, load(changed_fids, entry))
         store(index, slot, np.int32(entry))
 
     n: Int = fids.shape[0]
     n_matched = np.int64(0)
     for at in range(n):
-        slot = _entry_of(index, changed_fids, load(fids, at))
+        slot = _find_index_position(index, changed_fids, load(fids, at))
         entry = np.int64(load(index, slot))
         if entry >= 0:
             store(matched_rows, n_matched, np.int64(at))
@@ -193,7 +193,7 @@ def overlay(
 
 
 @kernel
-def gather_new(
+def gather_new_rows(
     changed_fids: U64,
     kinds: U8,
     changed_last_seen_s: U32,

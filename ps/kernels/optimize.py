@@ -15,7 +15,12 @@ import numpy as np
 from trilith.base.arrays import Int
 from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.kalman import KALMAN_WEIGHT, kalman, kalman_factor_variance, running_mean
+from trilith.ps.kernels.kalman import (
+    KALMAN_WEIGHT,
+    kalman_factor_variance,
+    kalman_step,
+    update_mean,
+)
 from trilith.ps.kernels.sums import sum_of_squares
 
 SGD = 0
@@ -44,13 +49,13 @@ _LAST_STEP = np.float32(2**24)
 
 
 @inlined
-def _settled(mean: np.float32) -> np.float32:
+def _flush_to_zero(mean: np.float32) -> np.float32:
     """Return a moving average, flushed to zero if it is negligible."""
     return mean if abs(mean) > _NEGLIGIBLE else _ZERO
 
 
 @inlined
-def _sgd(
+def _apply_sgd(
     words: np.ndarray,
     w_at: Int,
     width: Int,
@@ -65,7 +70,7 @@ def _sgd(
 
 
 @inlined
-def _momentum(
+def _apply_momentum(
     words: np.ndarray,
     w_at: Int,
     s_at: Int,
@@ -80,22 +85,22 @@ def _momentum(
     nesterov = load(hyper, h_at + 2) != _ZERO
     for i in range(width):
         gradient = load(grads, g_at + i)
-        velocity = _settled(momentum * load(words, s_at + i) + gradient)
+        velocity = _flush_to_zero(momentum * load(words, s_at + i) + gradient)
         store(words, s_at + i, velocity)
         step = gradient + momentum * velocity if nesterov else velocity
         store(words, w_at + i, load(words, w_at + i) - rate * step)
 
 
 @inlined
-def _accumulated(
+def _next_sum_of_squares(
     squares: np.float32, added: np.float32, initial: np.float32, decay: np.float32
 ) -> np.float32:
     """Return AdaGrad's next sum of squares. It decays toward its initial value, which bounds the step size."""
-    return min(squares + (added - decay * _settled(squares - initial)), _LARGEST)
+    return min(squares + (added - decay * _flush_to_zero(squares - initial)), _LARGEST)
 
 
 @inlined
-def _adagrad(
+def _apply_adagrad(
     words: np.ndarray,
     w_at: Int,
     s_at: Int,
@@ -109,14 +114,14 @@ def _adagrad(
     initial, epsilon, decay = load(hyper, h_at + 1), load(hyper, h_at + 2), load(hyper, h_at + 3)
     for i in range(width):
         gradient = load(grads, g_at + i)
-        squares = _accumulated(load(words, s_at + i), gradient * gradient, initial, decay)
+        squares = _next_sum_of_squares(load(words, s_at + i), gradient * gradient, initial, decay)
         store(words, s_at + i, squares)
         step = rate * gradient / (math.sqrt(squares) + epsilon)
         store(words, w_at + i, load(words, w_at + i) - step)
 
 
 @inlined
-def _rowwise_adagrad(
+def _apply_rowwise_adagrad(
     words: np.ndarray,
     w_at: Int,
     s_at: Int,
@@ -127,7 +132,9 @@ def _rowwise_adagrad(
     h_at: Int,
 ) -> None:
     mean = sum_of_squares(grads, g_at, width) / np.float32(width)
-    squares = _accumulated(load(words, s_at), mean, load(hyper, h_at + 1), load(hyper, h_at + 3))
+    squares = _next_sum_of_squares(
+        load(words, s_at), mean, load(hyper, h_at + 1), load(hyper, h_at + 3)
+    )
     store(words, s_at, squares)
     rate = load(hyper, h_at)
     scale = math.sqrt(squares) + load(hyper, h_at + 2)
@@ -137,7 +144,7 @@ def _rowwise_adagrad(
 
 
 @inlined
-def _adam(
+def _apply_adam(
     words: np.ndarray,
     w_at: Int,
     s_at: Int,
@@ -163,8 +170,8 @@ def _adam(
     unbias2 = np.float32(-1.0 / math.expm1(np.float64(step) * load(hyper, h_at + 7)))
     for i in range(width):
         gradient = load(grads, g_at + i)
-        m = _settled(beta1 * load(words, s_at + i) + rest1 * gradient)
-        v = _settled(beta2 * load(words, v_at + i) + rest2 * (gradient * gradient))
+        m = _flush_to_zero(beta1 * load(words, s_at + i) + rest1 * gradient)
+        v = _flush_to_zero(beta2 * load(words, v_at + i) + rest2 * (gradient * gradient))
         store(words, s_at + i, m)
         store(words, v_at + i, v)
         delta = rate * (m * unbias1) / (math.sqrt(v * unbias2) + epsilon)
@@ -206,7 +213,7 @@ def ftrl_step(
 
 
 @inlined
-def _ftrl_proximal(
+def _apply_ftrl_proximal(
     words: np.ndarray,
     w_at: Int,
     s_at: Int,
@@ -233,7 +240,7 @@ def _ftrl_proximal(
 
 
 @inlined
-def _group_lasso_ftrl(
+def _apply_group_lasso_ftrl(
     words: np.ndarray,
     w_at: Int,
     s_at: Int,
@@ -336,20 +343,20 @@ def apply_gradient(
 ) -> None:
     """Apply one step of the optimizer `kind` to a row, given its gradient summed over `count` examples."""
     if kind == ROWWISE_ADAGRAD:
-        _rowwise_adagrad(words, w_at, s_at, width, grads, g_at, hyper, h_at)
+        _apply_rowwise_adagrad(words, w_at, s_at, width, grads, g_at, hyper, h_at)
     elif kind == ADAGRAD:
-        _adagrad(words, w_at, s_at, width, grads, g_at, hyper, h_at)
+        _apply_adagrad(words, w_at, s_at, width, grads, g_at, hyper, h_at)
     elif kind == FTRL_PROXIMAL:
-        _ftrl_proximal(words, w_at, s_at, width, grads, g_at, hyper, h_at)
+        _apply_ftrl_proximal(words, w_at, s_at, width, grads, g_at, hyper, h_at)
     elif kind == ADAM:
-        _adam(words, w_at, s_at, width, grads, g_at, hyper, h_at)
+        _apply_adam(words, w_at, s_at, width, grads, g_at, hyper, h_at)
     elif kind == SGD:
-        _sgd(words, w_at, width, grads, g_at, hyper, h_at)
+        _apply_sgd(words, w_at, width, grads, g_at, hyper, h_at)
     elif kind == MOMENTUM:
-        _momentum(words, w_at, s_at, width, grads, g_at, hyper, h_at)
+        _apply_momentum(words, w_at, s_at, width, grads, g_at, hyper, h_at)
     elif kind == GROUP_LASSO_FTRL:
-        _group_lasso_ftrl(words, w_at, s_at, width, grads, g_at, hyper, h_at)
+        _apply_group_lasso_ftrl(words, w_at, s_at, width, grads, g_at, hyper, h_at)
     elif kind == KALMAN:
-        kalman(words, w_at, s_at, width, grads, g_at, hyper, h_at, count)
+        kalman_step(words, w_at, s_at, width, grads, g_at, hyper, h_at, count)
     elif kind == RUNNING_MEAN:
-        running_mean(words, w_at, width, grads, g_at, hyper, h_at)
+        update_mean(words, w_at, width, grads, g_at, hyper, h_at)

@@ -44,13 +44,13 @@ class SlotPolicies(NamedTuple):
 
 
 @inlined
-def policy_of(policies: SlotPolicies, fid: np.uint64) -> Int:
+def policy_index(policies: SlotPolicies, fid: np.uint64) -> Int:
     """Return the index of the TTL and hyperparameters that apply to a feature ID."""
     return np.int64(load(policies.slot_policy, np.int64(fid >> _SLOT_SHIFT)))
 
 
 @inlined
-def is_overdue(
+def is_row_expired(
     t: HasRows,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -62,4 +62,4 @@ def is_overdue(
     if not policies.expires:
         return False
     seen_s = np.int64(load(t.meta, row * layout.stride + layout.last_seen_at))
-    return bool(seen_s + load(policies.ttl_s, policy_of(policies, fid)) < clock_s)
+    return bool(seen_s + load(policies.ttl_s, policy_index(policies, fid)) < clock_s)

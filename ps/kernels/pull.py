@@ -6,13 +6,13 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U64, Int
 from trilith.base.jit.decorators import kernel
-from trilith.ps.kernels.admit import has_admission
+from trilith.ps.kernels.admit import has_admission_policy
 from trilith.ps.kernels.index import CLOCK_S
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.layout import ReadArrays, RowLayout
 from trilith.ps.kernels.lookup import GROUP, STAGES, advance, verified_row
-from trilith.ps.kernels.policy import SlotPolicies, is_overdue
+from trilith.ps.kernels.policy import SlotPolicies, is_row_expired
 from trilith.ps.kernels.rows import copy_floats
 
 
@@ -43,11 +43,11 @@ def pull(
         for i in range(begin, min(n, begin + GROUP)):
             row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
             fid = load(fids, i)
-            if row >= 0 and not is_overdue(t, layout, policies, row, fid, clock_s):
+            if row >= 0 and not is_row_expired(t, layout, policies, row, fid, clock_s):
                 copy_floats(out, i * width, t.words, row * layout.stride + layout.weights_at, width)
                 continue
             missing += 1
-            if has_admission(fid, policies.admit_slot_policy):
+            if has_admission_policy(fid, policies.admit_slot_policy):
                 for column in range(width):
                     store(out, i * width + column, np.float32(0.0))
             else:

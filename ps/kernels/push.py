@@ -6,17 +6,17 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U32, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.ps.kernels.admit import admits
-from trilith.ps.kernels.expire import evict_one, living_row
+from trilith.ps.kernels.admit import observe_and_admit
+from trilith.ps.kernels.expire import evict_one, find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, REJECTED, prefetch_lines, thin_out
+from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, REJECTED, grow_index, prefetch_lines
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import GROUP, STAGES, advance, verified_row
 from trilith.ps.kernels.optimize import HYPER_WIDTH, apply_gradient, init_state
-from trilith.ps.kernels.policy import SlotPolicies, is_overdue, policy_of
-from trilith.ps.kernels.rows import see, take_row
+from trilith.ps.kernels.policy import SlotPolicies, is_row_expired, policy_index
+from trilith.ps.kernels.rows import allocate_row, mark_seen
 
 # The prefetch distance for index lines, in fids.
 _AHEAD = 8
@@ -37,7 +37,7 @@ def update_row(
 ) -> None:
     """Apply one optimizer step to a row with the sum of `count` gradients, and mark it seen and dirty."""
     at = row * layout.stride
-    see(t, layout, row, now_s, epoch)
+    mark_seen(t, layout, row, now_s, epoch)
     apply_gradient(
         policies.optimizer_kind,
         t.words,
@@ -47,7 +47,7 @@ def update_row(
         grads,
         grad_at,
         policies.hyper,
-        policy_of(policies, fid) * HYPER_WIDTH,
+        policy_index(policies, fid) * HYPER_WIDTH,
         count,
     )
 
@@ -62,7 +62,7 @@ def create_row(
     now_s: Int,
 ) -> Int:
     """Create and initialize a row for a feature ID that has none, and return the row number."""
-    row = take_row(t, layout, fid, mixed)
+    row = allocate_row(t, layout, fid, mixed)
     at = row * layout.stride
     store(t.meta, at + layout.last_seen_at, np.uint32(max(now_s, 0)))
     init_weights(
@@ -82,13 +82,13 @@ def create_row(
         at + layout.state_at,
         layout.width,
         policies.hyper,
-        policy_of(policies, fid) * HYPER_WIDTH,
+        policy_index(policies, fid) * HYPER_WIDTH,
     )
     return row
 
 
 @kernel
-def push_found(
+def push_existing(
     t: TableArrays,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -118,7 +118,7 @@ def push_found(
         for i in range(begin, min(n, begin + GROUP)):
             row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
             fid = load(fids, i)
-            if row >= 0 and not is_overdue(t, layout, policies, row, fid, clock_s):
+            if row >= 0 and not is_row_expired(t, layout, policies, row, fid, clock_s):
                 at, count = i * layout.width, np.int64(load(counts, i))
                 update_row(t, layout, policies, row, fid, grads, at, count, now_s, epoch)
             else:
@@ -128,7 +128,7 @@ def push_found(
 
 
 @inlined
-def admitted_row(
+def create_row_if_admitted(
     t: TableArrays,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -144,7 +144,7 @@ def admitted_row(
 
     A full table evicts a row first. For tables that do not evict, the caller has checked the capacity.
     """
-    if not admits(
+    if not observe_and_admit(
         fid,
         count,
         salt,
@@ -165,7 +165,7 @@ def admitted_row(
 
 
 @kernel
-def push_missing(
+def push_missing_rows(
     t: TableArrays,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -193,12 +193,12 @@ def push_missing(
         fid = load(fids, i)
         mixed = mix64(fid)
         # The row was missing or expired, but a duplicate of this fid may have created it since.
-        row = living_row(t, layout, policies, fid, mixed, removed)
+        row = find_or_expire_row(t, layout, policies, fid, mixed, removed)
         count = np.int64(load(counts, i))
         if row < 0:
-            row = admitted_row(
+            row = create_row_if_admitted(
                 t, layout, policies, fid, mixed, count, now_s, salt, capacity_rows, removed
             )
         if row >= 0:
             update_row(t, layout, policies, row, fid, grads, i * layout.width, count, now_s, epoch)
-    thin_out(t, layout.stride // 2, n_missing)
+    grow_index(t, layout.stride // 2, n_missing)

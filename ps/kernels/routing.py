@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import I64, U16, U64
-from trilith.base.jit.decorators import called_with, inlined, kernel
+from trilith.base.jit.decorators import inlined, kernel, with_signature
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load, store
 
@@ -20,8 +20,8 @@ def bucket_of_fid(fid: np.uint64) -> np.int64:
     return np.int64(mix64(fid) >> _BUCKET_SHIFT)
 
 
-@called_with()
-@called_with(read_only="fids")
+@with_signature()
+@with_signature(read_only="fids")
 @kernel
 def fill_buckets(fids: U64, buckets: U16) -> None:
     """Write the bucket of each feature ID (uint64) to `buckets` (uint16)."""

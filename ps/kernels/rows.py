@@ -6,7 +6,7 @@ import numpy as np
 
 from trilith.base.arrays import Int
 from trilith.base.jit.decorators import inlined, out_of_line
-from trilith.ps.kernels.index import FREE_HEAD, NEXT_ROW, PENDING, insert, remove
+from trilith.ps.kernels.index import FREE_HEAD, NEXT_ROW, PENDING, insert_entry, remove_entry
 from trilith.ps.kernels.intrinsics import copy_words, count_bits, load, store
 from trilith.ps.kernels.layout import (
     CUT_WIDTH,
@@ -33,7 +33,7 @@ def copy_floats(
 
 
 @inlined
-def copy_out(t: TableArrays, layout: RowLayout, row: Int, place: Int) -> None:
+def copy_row_to_output(t: TableArrays, layout: RowLayout, row: Int, place: Int) -> None:
     """Copy a row to position `place` of the t.out_* arrays."""
     base = row * layout.stride
     width, state_width = layout.width, layout.state_width
@@ -44,7 +44,7 @@ def copy_out(t: TableArrays, layout: RowLayout, row: Int, place: Int) -> None:
 
 
 @inlined
-def place_in_cut(t: TableArrays, row: Int) -> Int:
+def snapshot_position(t: TableArrays, row: Int) -> Int:
     """Return the index of a table row in the output arrays of the snapshot that is being copied."""
     at = (row >> _BITS) * CUT_WIDTH
     before = (_ONE << np.uint64(row & _BIT_MASK)) - _ONE
@@ -53,21 +53,21 @@ def place_in_cut(t: TableArrays, row: Int) -> Int:
 
 
 @out_of_line
-def _copy_if_waiting(t: TableArrays, layout: RowLayout, row: Int) -> None:
+def _copy_if_pending(t: TableArrays, layout: RowLayout, row: Int) -> None:
     at = (row >> _BITS) * CUT_WIDTH + WAITING
     bit = _ONE << np.uint64(row & _BIT_MASK)
     waiting = load(t.cut, at)
     if waiting & bit != _NONE:
-        copy_out(t, layout, row, place_in_cut(t, row))
+        copy_row_to_output(t, layout, row, snapshot_position(t, row))
         store(t.cut, at, waiting ^ bit)
         t.counters[PENDING] -= 1
 
 
 @inlined
-def save_row(t: TableArrays, layout: RowLayout, row: Int) -> None:
+def copy_row_before_write(t: TableArrays, layout: RowLayout, row: Int) -> None:
     """Copy a row to the pending snapshot if needed (copy-on-write). Call before changing or freeing the row."""
     if load(t.counters, PENDING) > 0:
-        _copy_if_waiting(t, layout, row)
+        _copy_if_pending(t, layout, row)
 
 
 @inlined
@@ -77,11 +77,11 @@ def is_live(t: TableArrays, layout: RowLayout, row: Int) -> bool:
 
 
 @inlined
-def touch(t: TableArrays, layout: RowLayout, row: Int, epoch: np.uint32) -> None:
+def mark_row_dirty(t: TableArrays, layout: RowLayout, row: Int, epoch: np.uint32) -> None:
     """Mark a row as changed since the last model version. Call this before changing the row."""
     at = row * layout.stride + layout.epoch_at
     if load(t.meta, at) != epoch:
-        save_row(t, layout, row)
+        copy_row_before_write(t, layout, row)
         store(t.meta, at, epoch)
         word = row >> _BITS
         bit = np.uint64(1) << np.uint64(row & _BIT_MASK)
@@ -89,15 +89,15 @@ def touch(t: TableArrays, layout: RowLayout, row: Int, epoch: np.uint32) -> None
 
 
 @inlined
-def see(t: TableArrays, layout: RowLayout, row: Int, now_s: Int, epoch: np.uint32) -> None:
+def mark_seen(t: TableArrays, layout: RowLayout, row: Int, now_s: Int, epoch: np.uint32) -> None:
     """Mark a row as dirty and update its last-seen time before training it."""
-    touch(t, layout, row, epoch)
+    mark_row_dirty(t, layout, row, epoch)
     at = row * layout.stride + layout.last_seen_at
     store(t.meta, at, np.uint32(max(np.int64(load(t.meta, at)), now_s)))
 
 
 @inlined
-def take_row(t: TableArrays, layout: RowLayout, fid: np.uint64, mixed: np.uint64) -> Int:
+def allocate_row(t: TableArrays, layout: RowLayout, fid: np.uint64, mixed: np.uint64) -> Int:
     """Allocate and index a row for a new feature ID, reusing a freed row if there is one.
 
     The caller must write the weights, state and last_seen_s. The row is not yet marked as dirty.
@@ -110,10 +110,10 @@ def take_row(t: TableArrays, layout: RowLayout, fid: np.uint64, mixed: np.uint64
         row = t.counters[NEXT_ROW]
         t.counters[NEXT_ROW] = row + 1
     store(t.keys, row * key_stride, fid)
-    # Any epoch but the current one, so that touch() sees a change.
+    # Any epoch but the current one, so that mark_row_dirty() sees a change.
     store(t.meta, row * layout.stride + layout.epoch_at, np.uint32(0))
     store(t.meta, row * layout.stride + layout.last_seen_at, np.uint32(0))
-    insert(t, key_stride, mixed, row)
+    insert_entry(t, key_stride, mixed, row)
     return row
 
 
@@ -121,9 +121,9 @@ def take_row(t: TableArrays, layout: RowLayout, fid: np.uint64, mixed: np.uint64
 def free_row(t: TableArrays, layout: RowLayout, fid: np.uint64, mixed: np.uint64) -> Int:
     """Free a feature ID's row for reuse, and return the row number, or -1 if it has no row."""
     key_stride = layout.stride // 2
-    row = remove(t, key_stride, fid, mixed)
+    row = remove_entry(t, key_stride, fid, mixed)
     if row >= 0:
-        save_row(t, layout, row)
+        copy_row_before_write(t, layout, row)
         store(t.keys, row * key_stride, np.uint64(t.counters[FREE_HEAD]))
         t.counters[FREE_HEAD] = row
         store(t.meta, row * layout.stride + layout.epoch_at, FREE_EPOCH)

@@ -10,13 +10,13 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import U32, Int
-from trilith.base.jit.decorators import called_with, inlined, kernel
+from trilith.base.jit.decorators import inlined, kernel, with_signature
 from trilith.ps.kernels.event_order import (
     LAST_SEQUENCE,
     ORDER_WORDS,
-    last_preceding,
-    order_at,
-    set_order,
+    last_preceding_key,
+    sort_key_at,
+    write_sort_key,
 )
 from trilith.ps.kernels.intrinsics import load, store
 
@@ -25,13 +25,13 @@ _HALF = 0xFFFFFF
 
 
 @inlined
-def bits_at(words: U32, i: Int) -> Int:
+def read_entry_value(words: U32, i: Int) -> Int:
     """Return the 48-bit value of the history entry that starts at words[i]."""
     return np.int64(load(words, i + 2)) << 24 | np.int64(load(words, i + 1))
 
 
 @inlined
-def _entries(width: Int) -> Int:
+def _entry_capacity(width: Int) -> Int:
     return np.int64(width // (ENTRY + ORDER_WORDS))
 
 
@@ -43,37 +43,40 @@ def _first_not_after(words: U32, at: Int, entries: Int, tick: Int, order: Int) -
         own = np.int64(load(words, at + ENTRY * n))
         if own < tick:
             break
-        if own == tick and order_at(words, at + ENTRY * entries + ORDER_WORDS * n) <= order:
+        if own == tick and sort_key_at(words, at + ENTRY * entries + ORDER_WORDS * n) <= order:
             break
         n += 1
     return n
 
 
 @inlined
-def sequenced(words: U32, at: Int, width: Int, tick: Int, order: Int) -> Int:
+def next_sort_key(words: U32, at: Int, width: Int, tick: Int, order: Int) -> Int:
     """Return a sort key that places a new event after the history row's other events with the same time."""
-    entries = _entries(width)
-    n = _first_not_after(words, at, entries, tick, last_preceding(order))
+    entries = _entry_capacity(width)
+    n = _first_not_after(words, at, entries, tick, last_preceding_key(order))
     before = np.int64(order)
     if n < entries and np.int64(load(words, at + ENTRY * n)) == tick:
-        known = np.int64(order_at(words, at + ENTRY * entries + ORDER_WORDS * n))
+        known = np.int64(sort_key_at(words, at + ENTRY * entries + ORDER_WORDS * n))
         before = max(before, known)
     return before if before & LAST_SEQUENCE == LAST_SEQUENCE else before + 1
 
 
 @inlined
-def remember(words: U32, at: Int, width: Int, tick: Int, order: Int, bits: Int) -> None:
+def insert_history_event(words: U32, at: Int, width: Int, tick: Int, order: Int, bits: Int) -> None:
     """Insert an event into a history row unless it is a duplicate. A full row drops its oldest event."""
-    entries = _entries(width)
+    entries = _entry_capacity(width)
     orders = at + ENTRY * entries
     place = _first_not_after(words, at, entries, tick, order)
     if place == entries:
         return
     for n in range(place, entries):
         i = at + ENTRY * n
-        if np.int64(load(words, i)) != tick or order_at(words, orders + ORDER_WORDS * n) != order:
+        if (
+            np.int64(load(words, i)) != tick
+            or sort_key_at(words, orders + ORDER_WORDS * n) != order
+        ):
             break
-        if bits_at(words, i) == bits:
+        if read_entry_value(words, i) == bits:
             return
     i = at + ENTRY * place
     for j in range(orders - 1, i + ENTRY - 1, -1):
@@ -84,19 +87,19 @@ def remember(words: U32, at: Int, width: Int, tick: Int, order: Int, bits: Int) 
     i = orders + ORDER_WORDS * place
     for j in range(at + width - 1, i + ORDER_WORDS - 1, -1):
         store(words, j, load(words, j - ORDER_WORDS))
-    set_order(words, i, order)
+    write_sort_key(words, i, order)
 
 
-@called_with()
-@called_with(read_only="more")
+@with_signature()
+@with_signature(read_only="more")
 @kernel
 def merge_sequences(rows: U32, more: U32, width: Int) -> None:
     """Merge the event histories in `more` into `rows` in place. Both are uint32[n * width]."""
-    entries = _entries(width)
+    entries = _entry_capacity(width)
     for at in range(0, rows.shape[0], width):
         for n in range(entries - 1, -1, -1):
             i = at + ENTRY * n
             tick = np.int64(load(more, i))
             if tick > 0:
-                order = order_at(more, at + ENTRY * entries + ORDER_WORDS * n)
-                remember(rows, at, width, tick, order, bits_at(more, i))
+                order = sort_key_at(more, at + ENTRY * entries + ORDER_WORDS * n)
+                insert_history_event(rows, at, width, tick, order, read_entry_value(more, i))

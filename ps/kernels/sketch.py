@@ -55,14 +55,14 @@ _BIT_MASK = 63
 
 
 @inlined
-def _turn(clock: np.ndarray) -> None:
+def _start_next_period(clock: np.ndarray) -> None:
     store(clock, PERIOD, load(clock, PERIOD) + 1)
     store(clock, KEYS, np.int64(0))
     store(clock, PERIOD_START_S, load(clock, NOW_S))
 
 
 @inlined
-def _catch_up(cells: np.ndarray, periods: np.ndarray, line: Int, period: Int) -> None:
+def _age_line(cells: np.ndarray, periods: np.ndarray, line: Int, period: Int) -> None:
     """Age one cache line of the sketch: keep its counts as the previous period's, or clear them if older."""
     behind = period - load(periods, line * (LINE_BYTES // 8))
     if behind == 0:
@@ -76,12 +76,12 @@ def _catch_up(cells: np.ndarray, periods: np.ndarray, line: Int, period: Int) ->
 
 
 @inlined
-def _read(cells: np.ndarray, wide_cells: np.ndarray, wide: Int, at: Int) -> Int:
+def _read_counter(cells: np.ndarray, wide_cells: np.ndarray, wide: Int, at: Int) -> Int:
     return np.int64(load(wide_cells, at)) if wide else np.int64(load(cells, at))
 
 
 @inlined
-def _least(
+def _min_counter(
     cells: np.ndarray,
     wide_cells: np.ndarray,
     wide: Int,
@@ -90,9 +90,9 @@ def _least(
     c: Int,
     d: Int,
 ) -> Int:
-    least = _read(cells, wide_cells, wide, a)
+    least = _read_counter(cells, wide_cells, wide, a)
     for at in (b, c, d):
-        cell = _read(cells, wide_cells, wide, at)
+        cell = _read_counter(cells, wide_cells, wide, at)
         if cell < least:
             least = cell
     return least
@@ -100,7 +100,7 @@ def _least(
 
 @inlined
 def _raise_to(cells: np.ndarray, wide_cells: np.ndarray, wide: Int, at: Int, value: Int) -> None:
-    if _read(cells, wide_cells, wide, at) < value:
+    if _read_counter(cells, wide_cells, wide, at) < value:
         if wide:
             store(wide_cells, at, np.uint16(value))
         else:
@@ -108,7 +108,7 @@ def _raise_to(cells: np.ndarray, wide_cells: np.ndarray, wide: Int, at: Int, val
 
 
 @inlined
-def _places(mixed: np.uint64, line: Int, wide: Int) -> tuple[Int, Int, Int, Int]:
+def _counter_offsets(mixed: np.uint64, line: Int, wide: Int) -> tuple[Int, Int, Int, Int]:
     """Return the offsets of the four sketch counters that a hash selects for the current time period."""
     group = _WIDE_GROUP if wide else _NARROW_GROUP
     at = (line * LINE_BYTES + _HEADER_BYTES) // (2 if wide else 1)
@@ -136,12 +136,12 @@ def sketch_count(
         return np.int64(0)
     wide = load(clock, WIDE)
     half = _HALF_BYTES // (2 if wide else 1)
-    a, b, c, d = _places(mixed, line, wide)
-    count = _least(cells, wide_cells, wide, a, b, c, d)
+    a, b, c, d = _counter_offsets(mixed, line, wide)
+    count = _min_counter(cells, wide_cells, wide, a, b, c, d)
     if (
         behind == 0
     ):  # otherwise these cells belong to the previous period, and the current one has none
-        count += _least(cells, wide_cells, wide, a + half, b + half, c + half, d + half)
+        count += _min_counter(cells, wide_cells, wide, a + half, b + half, c + half, d + half)
     return count
 
 
@@ -157,20 +157,20 @@ def sketch_add(
 ) -> Int:
     """Add `count` >= 1 occurrences of a feature ID, and return its updated recent count."""
     if load(clock, KEYS) >= load(clock, KEY_LIMIT):
-        _turn(clock)
+        _start_next_period(clock)
     mixed = mix64(fid ^ _APART)
     line = np.int64(mixed & _LOW_32) & load(clock, LINE_MASK)
-    _catch_up(cells, periods, line, load(clock, PERIOD))
+    _age_line(cells, periods, line, load(clock, PERIOD))
     word = line >> _WORD_BITS
     store(changed, word, load(changed, word) | (np.uint64(1) << np.uint64(line & _BIT_MASK)))
 
     wide = load(clock, WIDE)
     ceiling = WIDE_CEILING if wide else NARROW_CEILING
     half = _HALF_BYTES // (2 if wide else 1)
-    a, b, c, d = _places(mixed, line, wide)
+    a, b, c, d = _counter_offsets(mixed, line, wide)
 
-    before = _least(cells, wide_cells, wide, a, b, c, d)
-    last = _least(cells, wide_cells, wide, a + half, b + half, c + half, d + half)
+    before = _min_counter(cells, wide_cells, wide, a, b, c, d)
+    last = _min_counter(cells, wide_cells, wide, a + half, b + half, c + half, d + half)
     value = before + count
     if value > ceiling:
         value = np.int64(ceiling)

@@ -6,7 +6,7 @@ import secrets
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from trilith.base.rpc.certificates import make_shared
+from trilith.base.rpc.certificates import make_job_certificate
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
@@ -21,6 +21,6 @@ class DataAccess:
     tls: Tls | None = field(default=None, repr=False)
 
     @classmethod
-    def draw(cls, clock: Clock, *, encrypt: bool) -> DataAccess:
+    def generate(cls, clock: Clock, *, encrypt: bool) -> DataAccess:
         """Generate new credentials for a job that is starting."""
-        return cls(secrets.token_hex(16), make_shared(clock.now_us()) if encrypt else None)
+        return cls(secrets.token_hex(16), make_job_certificate(clock.now_us()) if encrypt else None)

@@ -36,10 +36,10 @@ class Channel:
     ) -> None:
         """Take over a socket, negotiate TLS, and authenticate the client, which passes the server's `host`."""
         self._socket, self._flags = connected, int(socket.MSG_WAITALL) if tls is None else 0
-        self._closing = threading.Lock()
+        self._close_lock = threading.Lock()
         self._prelude = memoryview(bytearray(wire.FRAME.size))
         self._sent: dict[wire.Description, int] = {}
-        self._received: dict[int, wire.Layout] = {}
+        self._received: dict[int, wire.MessageLayout] = {}
         try:
             connected.settimeout(CONNECT_MS / 1_000)
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -92,10 +92,10 @@ class Channel:
 
     def interrupt(self) -> None:
         """Fail the current call and all later calls."""
-        with self._closing, suppress(OSError):  # it is already closed
+        with self._close_lock, suppress(OSError):  # it is already closed
             # SSLSocket.shutdown() would let a concurrent call continue without encryption.
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
     def close(self) -> None:
-        with self._closing:
+        with self._close_lock:
             self._socket.close()

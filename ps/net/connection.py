@@ -57,6 +57,6 @@ CLIENT_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
 )
 
 
-def path(method: str) -> str:
+def grpc_method_path(method: str) -> str:
     """Return the full gRPC path of a method."""
     return f"/{SERVICE}/{method}"

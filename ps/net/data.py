@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import Pulled, Push, PushReceipt
+    from trilith.ps.messages import PulledWeights, Push, PushReceipt
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.stream import Positions
 
@@ -24,7 +24,7 @@ class ShardData(Protocol):
     They raise errors from base.errors, which the client raises in turn.
     """
 
-    def check(
+    def check_can_serve(
         self, shard: int, shards: int, requested: Call, generation: int | None = None
     ) -> None:
         """Raise NotLeadingError unless this process may serve the requested call.
@@ -34,7 +34,7 @@ class ShardData(Protocol):
         """
         ...
 
-    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
+    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> PulledWeights:
         """Return rows by table, and the dense variables if `dense` is set. `fids` may be read-only."""
         ...
 

@@ -11,11 +11,11 @@ import grpc
 
 from trilith.base.allocator import keep_freed_memory
 from trilith.base.clock import SystemClock
-from trilith.base.contexts import Running
+from trilith.base.contexts import StartStopContext
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.grpc_tls import server_credentials
-from trilith.base.rpc.listening import allow_more_files, max_connections, why_unavailable
+from trilith.base.rpc.listening import explain_bind_failure, max_connections, raise_open_file_limit
 from trilith.ps.net.connection import SERVER_OPTIONS
 from trilith.ps.net.service import DataService
 from trilith.ps.net.stream_port import StreamPort
@@ -32,7 +32,7 @@ _MOST_THREADS = 8_192
 _GRACE_S = 0.5
 
 
-class ShardDataServer(Running):
+class ShardDataServer(StartStopContext):
     """A gRPC server and a StreamPort for one shard's data. Start and stop it from a single thread."""
 
     def __init__(
@@ -50,7 +50,7 @@ class ShardDataServer(Running):
                 "the data service's token must be non-empty printable ASCII, because it is sent in a "
                 "header"
             )
-        allow_more_files()  # each worker has its own connections
+        raise_open_file_limit()  # each worker has its own connections
         self._tls = tls
         self._host = host
         self._requested_port = port
@@ -90,7 +90,7 @@ class ShardDataServer(Running):
                 self._port = self._server.add_secure_port(address, server_credentials(self._tls))
         except RuntimeError as error:
             raise SpecError(
-                f"the data service's address {why_unavailable(self._host, self._requested_port, error)}; "
+                f"the data service's address {explain_bind_failure(self._host, self._requested_port, error)}; "
                 "use another port, or 0 for any free port"
             ) from error
         self._streams = StreamPort(self._host, SystemClock())

@@ -41,7 +41,7 @@ class FeedStatus:
 
 
 @dataclass
-class _Followed:
+class _FollowedShard:
     """The feed's state for one shard. `missed` is set until the updates from a pause have been delivered.
 
     live_base: The version of the last snapshot from a leader, which may include unpublished updates.
@@ -80,10 +80,10 @@ class LeaderFeed:
         self._store = store
         self._selection = selection
         self._wait_s = wait_s
-        self._changing = threading.RLock()
+        self._lock = threading.RLock()
         self._counts = SourceCounts()
-        self._on_news: Callable[[], None] = _nobody
-        self._on_moved: Callable[[], None] = _nobody
+        self._on_update: Callable[[], None] = _do_nothing
+        self._on_moved: Callable[[], None] = _do_nothing
         self._paused = paused
         self._closed = False
         self.routing_table = routing_table
@@ -93,46 +93,46 @@ class LeaderFeed:
 
     def on_new_block(self, callback: Callable[[], None]) -> None:
         """Set a callback, such as Follower.wake, that a feed thread calls for every new block."""
-        self._on_news = callback
+        self._on_update = callback
 
     def on_leader_moved(self, callback: Callable[[], None]) -> None:
         """Set a callback that a feed thread calls when a leader has moved and a new routing table is needed."""
         self._on_moved = callback
 
-    def turn_to(self, routing_table: RoutingTable) -> None:
+    def set_routing_table(self, routing_table: RoutingTable) -> None:
         """Switch to a routing table if it is newer. Raises SpecError if its number of shards differs."""
-        with self._changing:
+        with self._lock:
             if self._closed or routing_table.version <= self.routing_table.version:
                 return
-            if routing_table.shards != self.routing_table.shards:
+            if routing_table.shard_count != self.routing_table.shard_count:
                 raise SpecError(
-                    f"a feed of model updates for {self.routing_table.shards} shard(s) cannot switch "
-                    f"to {routing_table.shards} shard(s); create a new feed"
+                    f"a feed of model updates for {self.routing_table.shard_count} shard(s) cannot switch "
+                    f"to {routing_table.shard_count} shard(s); create a new feed"
                 )
             self.routing_table = routing_table
             for shard, leader in enumerate(routing_table.leaders):
                 old = self._shards[shard]
                 if leader != old.leader:
                     self._shards[shard] = self._follow(shard, leader, old)
-                    _end(old)
-        self._on_news()
+                    _stop_following(old)
+        self._on_update()
 
     def pause(self) -> None:
         """Stop delivering model updates until resume() is called."""
-        with self._changing:
+        with self._lock:
             self._paused = True
             for followed in self._shards:
-                followed.watch.rest()
+                followed.watch.pause()
 
     def resume(self) -> None:
         """Resume delivering model updates. Each shard's updates from the pause are merged into one."""
-        with self._changing:
+        with self._lock:
             if not self._paused:
                 return
             self._paused = False
             for followed in self._shards:
                 followed.missed = True
-        self._on_news()
+        self._on_update()
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
         """Return a shard's updates after model version `after_epoch`. Blocks only just after a resume().
@@ -140,12 +140,14 @@ class LeaderFeed:
         Raises ForeignBlockError if the reader may have updates that were lost with a leader.
         """
         after = Cursor(after_epoch, generation)
-        with self._changing:
+        with self._lock:
             followed = self._shards[shard]
             followed.after = after
             if self._paused or self._closed:
                 return []
-        blocks = self._missed(followed, after) if followed.missed else followed.watch.take(after)
+        blocks = (
+            self._fetch_missed(followed, after) if followed.missed else followed.watch.take(after)
+        )
         if blocks and after == followed.live_base and blocks[0].generation != generation:
             raise ForeignBlockError(f"shard {shard}: the leader changed right after its snapshot")
         return blocks
@@ -158,26 +160,26 @@ class LeaderFeed:
         """
         followed = self._shards[shard]
         source = followed.source
-        pieces = source.base_of_leader() if followed.missed else source.base(beyond=followed.after)
+        pieces = source.leader_snapshot() if followed.missed else source.base(beyond=followed.after)
         from_leader, at = self._counts.bases_from_leader, None
         try:
             while not self._paused and not self._closed:
                 if (piece := next(pieces, None)) is None:
                     followed.missed, is_live = False, self._counts.bases_from_leader > from_leader
-                    with self._changing:  # the leader may have changed meanwhile
+                    with self._lock:  # the leader may have changed meanwhile
                         self._shards[shard].live_base = at if is_live else None
                     return
                 at = piece.cursor
                 yield piece
         except NotLeadingError:
-            self._look_up()
+            self._notify_moved()
             raise
         why = (
             "replication has stopped" if self._closed else "publishing is paused; resume publishing"
         )
         raise BlockError(f"shard {shard}: cannot load a base snapshot while {why}")
 
-    def is_current(self) -> bool:
+    def is_caught_up(self) -> bool:
         """Return whether all shards' latest model updates were read, or False if a leader is unreachable."""
         if self._paused:
             return True
@@ -203,34 +205,40 @@ class LeaderFeed:
 
     def close(self, timeout_s: float = 5.0) -> None:
         """Stop all threads and close all connections. In-flight calls in other threads fail."""
-        with self._changing:
+        with self._lock:
             self._closed = True
             for followed in self._shards:
-                _end(followed)
+                _stop_following(followed)
         for followed in self._shards:
             followed.watch.join(timeout_s)
 
-    def _follow(self, shard: int, leader: Leader | None, before: _Followed | None) -> _Followed:
-        shards = self.routing_table.shards
+    def _follow(
+        self, shard: int, leader: Leader | None, before: _FollowedShard | None
+    ) -> _FollowedShard:
+        shards = self.routing_table.shard_count
         reached = None if leader is None else self._connect(leader, shards)
         source = FallbackSource(shard, shards, reached, self._store, self._counts, self._selection)
         watch = BlockPrefetcher(
-            shard, source.read, self._report, wait_s=self._wait_s, on_moved=self._look_up
+            shard,
+            source.read,
+            self._notify_blocks,
+            wait_s=self._wait_s,
+            on_moved=self._notify_moved,
         )
-        followed = _Followed(leader, source, watch)
+        followed = _FollowedShard(leader, source, watch)
         if before is not None:
             followed.after, followed.missed = before.after, before.missed
             followed.live_base = before.live_base
         watch.start(None if self._paused or followed.missed else followed.after)
         return followed
 
-    def _report(self) -> None:
-        self._on_news()
+    def _notify_blocks(self) -> None:
+        self._on_update()
 
-    def _look_up(self) -> None:
+    def _notify_moved(self) -> None:
         self._on_moved()
 
-    def _missed(self, followed: _Followed, after: Cursor) -> list[Block]:
+    def _fetch_missed(self, followed: _FollowedShard, after: Cursor) -> list[Block]:
         """Fetch the model updates after version `after`, merged into one. Return [] if there is no leader."""
         leader = followed.source.leader
         if leader is None:
@@ -243,7 +251,7 @@ class LeaderFeed:
                 merged = [merge_blocks([*merged, *blocks])]
         except (ShardUnavailableError, NotLeadingError):
             return []  # the blocks are still due, and the follower will poll again
-        with self._changing:
+        with self._lock:
             if self._paused or self._closed:
                 return []
             followed.missed = False
@@ -251,10 +259,10 @@ class LeaderFeed:
         return merged
 
 
-def _end(followed: _Followed) -> None:
+def _stop_following(followed: _FollowedShard) -> None:
     followed.watch.stop()
     followed.source.close()
 
 
-def _nobody() -> None:
+def _do_nothing() -> None:
     """Do nothing. This is the default callback."""

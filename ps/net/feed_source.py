@@ -72,7 +72,7 @@ class FallbackSource:
         self._shards = shards
         self._store = store
         self._selection = selection
-        self._lost: Cursor | None = None
+        self._lost_cursor: Cursor | None = None
         self._closed = threading.Event()
 
     def read(self, after: Cursor, wait_s: float) -> list[Block]:
@@ -86,7 +86,7 @@ class FallbackSource:
             else:
                 self.counts.blocks_from_leader += len(blocks)
                 return blocks
-        stored = self._stored(after)
+        stored = self._read_from_store(after)
         if stored:
             self.counts.blocks_from_store += len(stored)
             return stored
@@ -94,7 +94,7 @@ class FallbackSource:
             self._closed.wait(wait_s)
             return []
         if isinstance(error, BlockGapError | ForeignBlockError):
-            self._lost = after
+            self._lost_cursor = after
         raise error
 
     def base(self, *, beyond: Cursor | None = None) -> Iterator[Block]:
@@ -104,7 +104,9 @@ class FallbackSource:
         """
         if self._store is not None and not self._closed.is_set():
             try:
-                stored = self._store.base(self._shard, self._shards, beyond=beyond or self._lost)
+                stored = self._store.base(
+                    self._shard, self._shards, beyond=beyond or self._lost_cursor
+                )
                 if stored is not None:
                     yield from stored
                     self.counts.bases_from_store += 1
@@ -112,9 +114,9 @@ class FallbackSource:
             except PsError:
                 if self.leader is None:
                     raise
-        yield from self.base_of_leader()
+        yield from self.leader_snapshot()
 
-    def base_of_leader(self) -> Iterator[Block]:
+    def leader_snapshot(self) -> Iterator[Block]:
         """Yield a full snapshot from the shard's leader, bypassing the store. Raises ShardUnavailableError."""
         if self.leader is None:
             raise ShardUnavailableError(
@@ -130,7 +132,7 @@ class FallbackSource:
         if self.leader is not None:
             self.leader.close()
 
-    def _stored(self, after: Cursor) -> list[Block]:
+    def _read_from_store(self, after: Cursor) -> list[Block]:
         if self._store is None or self._closed.is_set():
             return []
         try:

@@ -10,8 +10,8 @@ from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpoint
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import payload_bytes
 from trilith.ps.store.block_file import read_block
-from trilith.ps.store.catalog import CheckpointCatalog, NewestCheckpoint
-from trilith.ps.store.names import block_name, version_of
+from trilith.ps.store.catalog import CheckpointCatalog, NewestCheckpointPoller
+from trilith.ps.store.names import block_name, end_version
 from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.ps.store.whole_shard import read_shard_pieces
 
@@ -52,29 +52,29 @@ class StoredBlocks:
         self._clock = clock
         self._buckets = buckets
         self._poll_every_s = poll_every_s
-        self._poller = NewestCheckpoint(location)
-        self._looking = threading.Lock()
+        self._poller = NewestCheckpointPoller(location)
+        self._poll_lock = threading.Lock()
         self._newest: Manifest | None = None
         self._polled_s: float | None = None
 
-    def shards(self) -> int | None:
+    def shard_count(self) -> int | None:
         """Return the newest checkpoint's shard count, or None if this model has none. Raises StoreError."""
-        found = self._find(())
+        found = self._find_newest_manifest(())
         return None if found is None else len(found.shards)
 
     def read(self, shard: int, shards: int, after: Cursor) -> list[Block]:
         """Return the next few checkpointed model updates after version `after`. Raises StoreError."""
         damaged: set[str] = set()
         for _ in range(_MOST_WAYS):
-            manifest = self._look(shards, damaged)
+            manifest = self._matching_manifest(shards, damaged)
             if manifest is None:
                 return []
             chain = manifest.shards[shard]
-            first = _leads_on(chain, after)
+            first = _next_block_index(chain, after)
             if first is None:
                 return []
             try:
-                return self._blocks(chain, first, after)
+                return self._read_blocks(chain, first, after)
             except (CorruptFileError, FileMissingError) as error:
                 damaged.add(error.name)
         return []
@@ -91,42 +91,42 @@ class StoredBlocks:
 
         At a damaged file, the pieces start again from other files if possible. Raises StoreError.
         """
-        manifest = self._look(shards, damaged)
+        manifest = self._matching_manifest(shards, damaged)
         if manifest is None or len(damaged) >= _MOST_WAYS:
             return None
         chain = manifest.shards[shard]
-        if chain.cursor.epoch == 0 or (beyond is not None and not _newer(chain.cursor, beyond)):
+        if chain.cursor.epoch == 0 or (beyond is not None and not _is_newer(chain.cursor, beyond)):
             return None
 
-        def pieces() -> Iterator[Block]:
+        def iter_pieces() -> Iterator[Block]:
             try:
-                yield from self._read(manifest, chain)
+                yield from self._read_pieces(manifest, chain)
             except (CorruptFileError, FileMissingError) as error:
                 other = self.base(shard, shards, beyond=beyond, damaged=(*damaged, error.name))
                 if other is None:
                     raise
                 yield from other
 
-        return pieces()
+        return iter_pieces()
 
-    def bases_at(self, at: Cursor) -> list[Iterator[Block]]:
+    def snapshots_at(self, at: Cursor) -> list[Iterator[Block]]:
         """Return the pieces of each shard in one checkpoint, whatever its shard count. Raises StoreError."""
         manifest = CheckpointCatalog(self._location).read(at)
         if not manifest.holds_all_shards:
             raise NoCheckpointError(f"checkpoint {at.epoch} holds no model; resume publishing")
-        return [self._read(manifest, chain) for chain in manifest.shards]
+        return [self._read_pieces(manifest, chain) for chain in manifest.shards]
 
-    def _read(self, manifest: Manifest, chain: ShardChain) -> Iterator[Block]:
+    def _read_pieces(self, manifest: Manifest, chain: ShardChain) -> Iterator[Block]:
         pieces = read_shard_pieces(self._location, manifest, chain, self._buckets)
         return (replace(piece, model=self._model) for piece in pieces)
 
-    def _look(self, shards: int, damaged: Collection[str]) -> Manifest | None:
-        found = self._find(damaged)
+    def _matching_manifest(self, shards: int, damaged: Collection[str]) -> Manifest | None:
+        found = self._find_newest_manifest(damaged)
         return None if found is None or len(found.shards) != shards else found
 
-    def _find(self, damaged: Collection[str]) -> Manifest | None:
+    def _find_newest_manifest(self, damaged: Collection[str]) -> Manifest | None:
         """Return the newest checkpoint if it belongs to this model. The result is cached briefly."""
-        with self._looking:
+        with self._poll_lock:
             now_s = self._clock.monotonic_s()
             if damaged or self._polled_s is None or now_s - self._polled_s >= self._poll_every_s:
                 self._newest = self._poller.poll(damaged)
@@ -135,12 +135,12 @@ class StoredBlocks:
             found = self._newest
         return None if found is None or found.model != self._model else found
 
-    def _blocks(self, chain: ShardChain, first: int, after: Cursor) -> list[Block]:
-        begin = chain.base if first == 0 else version_of(chain.blocks[first - 1])
+    def _read_blocks(self, chain: ShardChain, first: int, after: Cursor) -> list[Block]:
+        begin = chain.base if first == 0 else end_version(chain.blocks[first - 1])
         blocks: list[Block] = []
         for at in chain.blocks[first : first + _MOST_BLOCKS]:
             block = replace(read_block(self._location, chain.shard, at), model=self._model)
-            if begin is not None and block.follows != begin:
+            if begin is not None and block.previous_cursor != begin:
                 name = block_name(chain.shard, at)
                 raise CorruptFileError(
                     name,
@@ -154,9 +154,9 @@ class StoredBlocks:
         return blocks
 
 
-def _leads_on(chain: ShardChain, after: Cursor) -> int | None:
+def _next_block_index(chain: ShardChain, after: Cursor) -> int | None:
     """Return the index of the checkpointed update that follows model version `after`, or None."""
-    ends = list(map(version_of, chain.blocks))
+    ends = list(map(end_version, chain.blocks))
     for number, end in enumerate(ends):
         begin = ends[number - 1] if number else chain.base or Cursor(0, end.generation)
         if after == begin:
@@ -167,5 +167,5 @@ def _leads_on(chain: ShardChain, after: Cursor) -> int | None:
     return None
 
 
-def _newer(at: Cursor, than: Cursor) -> bool:
+def _is_newer(at: Cursor, than: Cursor) -> bool:
     return (at.generation, at.epoch) > (than.generation, than.epoch)

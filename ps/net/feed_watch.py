@@ -51,10 +51,10 @@ class BlockPrefetcher:
         self._begin: Cursor | None = None  # the cursor that the fetched blocks follow
         self._end: Cursor | None = None  # the cursor for the next fetch
         self._fetched: list[Block] = []
-        self._no_way_on: PsError | None = None
+        self._fetch_error: PsError | None = None
         # The current error in fetching model updates, or None if fetching works.
         self.fault: str | None = None
-        self._thread = threading.Thread(target=self._run, name=f"watch-{shard}", daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, name=f"watch-{shard}", daemon=True)
 
     def start(self, after: Cursor | None) -> None:
         """Start prefetching the updates after model version `after`, which is None if not yet known."""
@@ -70,20 +70,20 @@ class BlockPrefetcher:
             if after != self._begin:
                 self._begin = self._end = after
                 self._fetched = []
-                self._no_way_on = None
-            elif self._no_way_on is not None:
-                raise self._no_way_on
+                self._fetch_error = None
+            elif self._fetch_error is not None:
+                raise self._fetch_error
             taken, self._fetched = self._fetched, []
             self._begin = self._end
             self._changed.notify_all()
             return taken
 
-    def rest(self) -> None:
+    def pause(self) -> None:
         """Drop the prefetched model updates, and stop fetching until the next take()."""
         with self._changed:
             self._begin = self._end = None
             self._fetched = []
-            self._no_way_on = None
+            self._fetch_error = None
 
     def stop(self) -> None:
         """Stop permanently, without waiting for an in-flight call. Its result is discarded."""
@@ -96,14 +96,14 @@ class BlockPrefetcher:
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
-    def _is_wanted(self) -> bool:
-        return self._end is not None and not self._fetched and self._no_way_on is None
+    def _should_fetch(self) -> bool:
+        return self._end is not None and not self._fetched and self._fetch_error is None
 
-    def _run(self) -> None:
+    def _run_loop(self) -> None:
         failures = 0
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._stopped or self._is_wanted())
+                self._changed.wait_for(lambda: self._stopped or self._should_fetch())
                 after = self._end
             if self._stopped or after is None:
                 return
@@ -111,34 +111,34 @@ class BlockPrefetcher:
                 blocks = self._read(after, self._wait_s)
             except (BlockGapError, ForeignBlockError) as error:
                 failures, self.fault = 0, None
-                news = self._record(after, [], error)
+                news = self._store_blocks(after, [], error)
             except NotLeadingError as error:
                 failures += 1
                 news = False
                 if failures > _MOVED_TRIES:
                     self._record_fault(error, failures)
                 self._on_moved()
-                self._pause(_DELAYS.after(failures))
+                self._sleep_unless_stopped(_DELAYS.delay_after(failures))
             except Exception as error:  # noqa: BLE001  # a watch outlives whatever its source does
                 failures += 1
                 news = False
                 self._record_fault(error, failures)
-                self._pause(_DELAYS.after(failures))
+                self._sleep_unless_stopped(_DELAYS.delay_after(failures))
             else:
                 failures, self.fault = 0, None
-                news = self._record(after, blocks, no_way_on=None)
+                news = self._store_blocks(after, blocks, no_way_on=None)
                 if not blocks:
-                    self._pause(_BREATH_S)
+                    self._sleep_unless_stopped(_BREATH_S)
             if news:
                 self._on_news()
 
-    def _record(self, after: Cursor, blocks: list[Block], no_way_on: PsError | None) -> bool:
+    def _store_blocks(self, after: Cursor, blocks: list[Block], no_way_on: PsError | None) -> bool:
         """Keep fetched updates if the reader still needs them. Return whether to notify the reader."""
         with self._changed:
             if self._stopped or after != self._end:
                 return False
             self._fetched = blocks
-            self._no_way_on = no_way_on
+            self._fetch_error = no_way_on
             if blocks:
                 self._end = blocks[-1].cursor
             return bool(blocks) or no_way_on is not None
@@ -153,6 +153,6 @@ class BlockPrefetcher:
             logger.info("%s", fault)
         self.fault = fault
 
-    def _pause(self, seconds: float) -> None:
+    def _sleep_unless_stopped(self, seconds: float) -> None:
         with self._changed:
             self._changed.wait_for(lambda: self._stopped, seconds)

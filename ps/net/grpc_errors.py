@@ -39,19 +39,19 @@ KINDS: Mapping[str, type[PsError]] = {
 _LONGEST_FACTS = 4_000
 
 
-def code_of(error: PsError) -> grpc.StatusCode:
+def grpc_status_code(error: PsError) -> grpc.StatusCode:
     return next(code for kind, code in _CODES if isinstance(error, kind))
 
 
-def metadata_of(error: PsError) -> tuple[tuple[str, str | bytes], ...]:
+def error_metadata(error: PsError) -> tuple[tuple[str, str | bytes], ...]:
     """Return the gRPC metadata from which a client rebuilds the error. Oversized details are omitted."""
-    kind, facts = facts_of(error)
+    kind, facts = serialize_error(error)
     if len(facts) > _LONGEST_FACTS:
         return ((KIND_KEY, kind),)
     return ((KIND_KEY, kind), (FACTS_KEY, facts))
 
 
-def facts_of(error: PsError) -> tuple[str, bytes]:
+def serialize_error(error: PsError) -> tuple[str, bytes]:
     """Return an error's class name, and its message and attributes as a JSON object."""
     kind = next(kind for kind in type(error).__mro__ if KINDS.get(kind.__name__) is kind)
     return kind.__name__, json.dumps(
@@ -59,7 +59,7 @@ def facts_of(error: PsError) -> tuple[str, bytes]:
     ).encode()
 
 
-def error_of(kind: str, message: str, facts: bytes | None) -> PsError:
+def deserialize_error(kind: str, message: str, facts: bytes | None) -> PsError:
     """Rebuild a server's exception. If its attributes are missing, use its nearest plain base class."""
     found = KINDS.get(kind, PsError)
     if facts is not None:
@@ -72,10 +72,10 @@ def error_of(kind: str, message: str, facts: bytes | None) -> PsError:
             pass  # sent by another version; the message is still usable
         else:
             return error
-    nearest: type[PsError] = next(base for base in found.__mro__ if _is_plain(base))
+    nearest: type[PsError] = next(base for base in found.__mro__ if _takes_only_message(base))
     return nearest(message)
 
 
-def _is_plain(kind: type) -> bool:
+def _takes_only_message(kind: type) -> bool:
     """Return whether an exception class takes only a message."""
     return not any("__init__" in vars(base) for base in kind.__mro__ if issubclass(base, PsError))

@@ -10,10 +10,10 @@ from dataclasses import astuple
 from typing import TYPE_CHECKING, NamedTuple, cast, get_args
 
 from trilith.base.errors import CorruptMessageError, ShapeError
-from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients, StateUpdate
-from trilith.ps.net.grpc_errors import error_of, facts_of
+from trilith.ps.messages import Origin, PulledWeights, Push, PushReceipt, RowGradients, StateUpdate
+from trilith.ps.net.grpc_errors import deserialize_error, serialize_error
 from trilith.ps.net.selection import Selection
-from trilith.ps.net.wire import Message, MessageKind, pack, seal_message
+from trilith.ps.net.wire import Message, MessageKind, encode_message, pack
 from trilith.ps.shard.alignment import Membership, Report, State, Window
 from trilith.ps.store.rows import BUCKETS, BucketRange
 from trilith.ps.stream import Span
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.base import arrays
     from trilith.base.errors import PsError
     from trilith.ps.block.block import Cursor
-    from trilith.ps.block.fields import Fields
+    from trilith.ps.block.fields import FieldReader
     from trilith.ps.net.wire import ArrayMessage, Packed
     from trilith.ps.stream import Positions
 
@@ -54,47 +54,47 @@ class ReadRequest(NamedTuple):
     selection: Selection | None
 
 
-def open_request(requested: TargetShard) -> bytes:
+def encode_open(requested: TargetShard) -> bytes:
     """Encode a request for a connection, all of whose pushes and pulls address one shard."""
-    return seal_message(MessageKind.OPEN, [*requested])
+    return encode_message(MessageKind.OPEN, [*requested])
 
 
-def read_open_request(data: bytes) -> TargetShard:
-    with Message(data, MessageKind.OPEN).reading(3) as head:
-        return _requested(head)
+def decode_open_request(data: bytes) -> TargetShard:
+    with Message(data, MessageKind.OPEN).header_reader(3) as head:
+        return _target_shard(head)
 
 
-def opened_response(port: int, ticket: bytes) -> bytes:
-    return seal_message(MessageKind.OPENED, [port, ticket])
+def encode_open_response(port: int, ticket: bytes) -> bytes:
+    return encode_message(MessageKind.OPENED, [port, ticket])
 
 
-def read_opened_response(data: bytes) -> tuple[int, bytes]:
-    with _read_response(data, MessageKind.OPENED).reading(2) as head:
-        return head.integer(1, 65_535), head.octets()
+def decode_open_response(data: bytes) -> tuple[int, bytes]:
+    with _decode_response(data, MessageKind.OPENED).header_reader(2) as head:
+        return head.read_int(1, 65_535), head.read_bytes()
 
 
-def pull_request(fids: Mapping[str, arrays.U64], *, dense: bool) -> Packed:
+def encode_pull_request(fids: Mapping[str, arrays.U64], *, dense: bool) -> Packed:
     """Encode a pull request for uint64[n] feature IDs by table. Raises ShapeError."""
     return pack(MessageKind.PULL, (dense,), (fids,))
 
 
-def read_pull_request(message: ArrayMessage) -> tuple[dict[str, arrays.U64], bool]:
-    _expect(message, MessageKind.PULL)
+def decode_pull_request(message: ArrayMessage) -> tuple[dict[str, arrays.U64], bool]:
+    _expect_kind(message, MessageKind.PULL)
     return message.groups[0], bool(message.numbers[0])
 
 
-def pulled_response(pulled: Pulled) -> Packed:
+def encode_pull_response(pulled: PulledWeights) -> Packed:
     """Encode the weights that one shard returns to a worker. Raises ShapeError."""
     return pack(MessageKind.PULLED, pulled.versions or (-1,), (pulled.rows, pulled.dense))
 
 
-def read_pulled_response(message: ArrayMessage) -> Pulled:
-    _expect(message, MessageKind.PULLED)
+def decode_pull_response(message: ArrayMessage) -> PulledWeights:
+    _expect_kind(message, MessageKind.PULLED)
     rows, dense = message.groups
-    return Pulled(rows, dense, message.numbers if message.numbers[0] >= 0 else ())
+    return PulledWeights(rows, dense, message.numbers if message.numbers[0] >= 0 else ())
 
 
-def push_request(push: Push) -> Packed:
+def encode_push_request(push: Push) -> Packed:
     """Encode a request that sends gradients to a shard. Raises ShapeError for inconsistent arrays."""
     fids, grads, counts, projections, state_fids, state = {}, {}, {}, {}, {}, {}
     for table, part in push.rows.items():
@@ -124,9 +124,9 @@ def push_request(push: Push) -> Packed:
     return pack(MessageKind.PUSH, numbers, groups, tuple(span.partition for span in push.spans))
 
 
-def read_push_request(message: ArrayMessage) -> Push:
+def decode_push_request(message: ArrayMessage) -> Push:
     """Decode a push. The shard checks the shapes of its arrays."""
-    _expect(message, MessageKind.PUSH)
+    _expect_kind(message, MessageKind.PUSH)
     event_ts_us, has_ingest, ingest_us, generation, version, fields, weight, *ends = message.numbers
     fids, grads, counts, projections, dense, state_fids, state = message.groups
     if generation < 0 or version < 0 or not (0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1):
@@ -150,73 +150,73 @@ def read_push_request(message: ArrayMessage) -> Push:
     return Push(spans, event_ts_us, ingest_us, generation, rows, dense, origin, updates)
 
 
-def receipt_response(receipt: PushReceipt) -> Packed:
+def encode_push_response(receipt: PushReceipt) -> Packed:
     return pack(MessageKind.RECEIPT, (receipt.applied, receipt.rows_created, receipt.rows_rejected))
 
 
-def read_receipt_response(message: ArrayMessage) -> PushReceipt:
-    _expect(message, MessageKind.RECEIPT)
+def decode_push_response(message: ArrayMessage) -> PushReceipt:
+    _expect_kind(message, MessageKind.RECEIPT)
     applied, created, rejected = message.numbers
     return PushReceipt(bool(applied), created, rejected)
 
 
-def packed_rejection(error: PsError) -> Packed:
+def pack_error_response(error: PsError) -> Packed:
     """Encode the error that a shard sends instead of the response to a failed push or pull."""
-    kind, facts = facts_of(error)
+    kind, facts = serialize_error(error)
     return pack(MessageKind.REJECTION, (), labels=(kind, facts.decode()))
 
 
-def _expect(message: ArrayMessage, kind: MessageKind) -> None:
+def _expect_kind(message: ArrayMessage, kind: MessageKind) -> None:
     """Check a message's kind. Raise the error that a shard sent instead of a response."""
     if message.kind == kind:
         return
     match message.labels:
         case name, facts if message.kind == MessageKind.REJECTION and kind >= MessageKind.PULLED:
-            raise error_of(name, facts, facts.encode())
+            raise deserialize_error(name, facts, facts.encode())
     raise CorruptMessageError(
         f"received a message of kind {message.kind}, expected {kind.name.lower()}"
     )
 
 
-def fence_request(requested: TargetShard, owners: Mapping[str, int]) -> bytes:
+def encode_fence_request(requested: TargetShard, owners: Mapping[str, int]) -> bytes:
     """Encode a request that gives a shard each partition's fencing token, to reject replaced workers."""
-    return seal_message(MessageKind.FENCE, [*requested, sorted(owners.items())])
+    return encode_message(MessageKind.FENCE, [*requested, sorted(owners.items())])
 
 
-def read_fence_request(data: bytes) -> tuple[TargetShard, dict[str, int]]:
-    with Message(data, MessageKind.FENCE).reading(4) as head:
-        return _requested(head), head.numbers_by_name("owners")
+def decode_fence_request(data: bytes) -> tuple[TargetShard, dict[str, int]]:
+    with Message(data, MessageKind.FENCE).header_reader(4) as head:
+        return _target_shard(head), head.read_ints_by_name("owners")
 
 
-def fenced_response() -> bytes:
-    return seal_message(MessageKind.FENCED, [])
+def encode_fence_response() -> bytes:
+    return encode_message(MessageKind.FENCED, [])
 
 
-def read_fenced_response(data: bytes) -> None:
-    with _read_response(data, MessageKind.FENCED).reading(0):
+def decode_fence_response(data: bytes) -> None:
+    with _decode_response(data, MessageKind.FENCED).header_reader(0):
         pass
 
 
-def positions_request(requested: TargetShard) -> bytes:
-    return seal_message(MessageKind.POSITIONS, [*requested])
+def encode_positions_request(requested: TargetShard) -> bytes:
+    return encode_message(MessageKind.POSITIONS, [*requested])
 
 
-def read_positions_request(data: bytes) -> TargetShard:
-    with Message(data, MessageKind.POSITIONS).reading(3) as head:
-        return _requested(head)
+def decode_positions_request(data: bytes) -> TargetShard:
+    with Message(data, MessageKind.POSITIONS).header_reader(3) as head:
+        return _target_shard(head)
 
 
-def positions_response(positions: Positions) -> bytes:
+def encode_positions_response(positions: Positions) -> bytes:
     """Encode a shard's training progress: the next offset to train on in each stream partition."""
-    return seal_message(MessageKind.REACHED, [sorted(positions.items())])
+    return encode_message(MessageKind.REACHED, [sorted(positions.items())])
 
 
-def read_positions_response(data: bytes) -> Positions:
-    with _read_response(data, MessageKind.REACHED).reading(1) as head:
-        return head.numbers_by_name("positions")
+def decode_positions_response(data: bytes) -> Positions:
+    with _decode_response(data, MessageKind.REACHED).header_reader(1) as head:
+        return head.read_ints_by_name("positions")
 
 
-def align_request(requested: TargetShard, report: Report, wait_ms: int) -> bytes:
+def encode_align_request(requested: TargetShard, report: Report, wait_ms: int) -> bytes:
     """Encode a worker's event-time progress, and how long it will wait for permission to continue."""
     member = report.membership
     joins = member and [
@@ -228,124 +228,133 @@ def align_request(requested: TargetShard, report: Report, wait_ms: int) -> bytes
         int(member.timeout_s * 1_000),
     ]
     state = [report.state, report.ticks, report.fits_until, report.is_live]
-    return seal_message(MessageKind.ALIGN, [*requested, *report.reader, *state, joins, wait_ms])
+    return encode_message(MessageKind.ALIGN, [*requested, *report.reader, *state, joins, wait_ms])
 
 
-def read_align_request(data: bytes) -> tuple[TargetShard, Report, int]:
-    with Message(data, MessageKind.ALIGN).reading(11) as head:
-        requested, reader, state = _requested(head), (head.integer(), head.text()), head.text()
-        listed = head.inner("ticks")
-        ticks = tuple(listed.integer(most=_MOST_TICK) for _ in range(listed.length))
+def decode_align_request(data: bytes) -> tuple[TargetShard, Report, int]:
+    with Message(data, MessageKind.ALIGN).header_reader(11) as head:
+        requested, reader, state = (
+            _target_shard(head),
+            (head.read_int(), head.read_str()),
+            head.read_str(),
+        )
+        listed = head.read_nested("ticks")
+        ticks = tuple(listed.read_int(most=_MOST_TICK) for _ in range(listed.length))
         if state not in get_args(State) or (state == "waiting") != (0 < len(ticks) <= _MAX_TICKS):
-            raise head.malformed(
+            raise head.corruption_error(
                 f"has the worker state {state!r:.40} with {len(ticks)} event times, which is invalid"
             )
-        fits_until, is_live = head.integer(least=-1, most=_MOST_TICK), head.flag()
-        member = head.optional_inner("membership")
-        joins = None if member is None else _membership(member)
+        fits_until, is_live = head.read_int(least=-1, most=_MOST_TICK), head.read_bool()
+        member = head.read_optional_nested("membership")
+        joins = None if member is None else _decode_membership(member)
         report = Report(reader, cast("State", state), ticks, fits_until, is_live, joins)
-        return requested, report, head.integer()
+        return requested, report, head.read_int()
 
 
-def window_response(window: Window | None) -> bytes:
+def encode_align_response(window: Window | None) -> bytes:
     """Encode the event-time range that a worker may train on next, or None if it must ask again."""
-    return seal_message(MessageKind.WINDOW, [window and astuple(window)])
+    return encode_message(MessageKind.WINDOW, [window and astuple(window)])
 
 
-def read_window_response(data: bytes) -> Window | None:
-    with _read_response(data, MessageKind.WINDOW).reading(1) as head:
-        fields = head.optional_inner("window")
+def decode_align_response(data: bytes) -> Window | None:
+    with _decode_response(data, MessageKind.WINDOW).header_reader(1) as head:
+        fields = head.read_optional_nested("window")
         if fields is None:
             return None
         return Window(
-            fields.integer(least=-1), fields.optional_integer(), fields.flag(), fields.flag()
+            fields.read_int(least=-1),
+            fields.read_optional_int(),
+            fields.read_bool(),
+            fields.read_bool(),
         )
 
 
-def read_request(
+def encode_read_request(
     requested: TargetShard, after: Cursor, wait_ms: int, selection: Selection | None = None
 ) -> bytes:
     """Encode a request for the model updates after version `after`, optionally filtered by `selection`."""
     head = [*requested, list(after), wait_ms]
     if selection is None:
-        return seal_message(MessageKind.READ, head)
-    return seal_message(MessageKind.READ_SELECTED, [*head, selection.tables, selection.buckets])
+        return encode_message(MessageKind.READ, head)
+    return encode_message(MessageKind.READ_SELECTED, [*head, selection.tables, selection.buckets])
 
 
-def read_read_request(data: bytes) -> ReadRequest:
+def decode_read_request(data: bytes) -> ReadRequest:
     message = Message(data, MessageKind.READ, MessageKind.READ_SELECTED)
     selects = message.kind is MessageKind.READ_SELECTED
-    with message.reading(7 if selects else 5) as head:
-        target, after = _requested(head), head.inner("cursor", 2).cursor()
-        return ReadRequest(target, after, head.integer(), _selection(head) if selects else None)
+    with message.header_reader(7 if selects else 5) as head:
+        target, after = _target_shard(head), head.read_nested("cursor", 2).read_cursor()
+        return ReadRequest(
+            target, after, head.read_int(), _decode_selection(head) if selects else None
+        )
 
 
-def base_request(requested: TargetShard, selection: Selection | None = None) -> bytes:
+def encode_base_request(requested: TargetShard, selection: Selection | None = None) -> bytes:
     """Encode a request for a shard's full snapshot, or for the selected part of it."""
     if selection is None:
-        return seal_message(MessageKind.BASE, [*requested])
-    return seal_message(
+        return encode_message(MessageKind.BASE, [*requested])
+    return encode_message(
         MessageKind.BASE_SELECTED, [*requested, selection.tables, selection.buckets]
     )
 
 
-def read_base_request(data: bytes) -> tuple[TargetShard, Selection | None]:
+def decode_base_request(data: bytes) -> tuple[TargetShard, Selection | None]:
     message = Message(data, MessageKind.BASE, MessageKind.BASE_SELECTED)
     selects = message.kind is MessageKind.BASE_SELECTED
-    with message.reading(5 if selects else 3) as head:
-        return _requested(head), _selection(head) if selects else None
+    with message.header_reader(5 if selects else 3) as head:
+        return _target_shard(head), _decode_selection(head) if selects else None
 
 
-def block_response(n_bytes: int) -> bytes:
+def encode_block_response(n_bytes: int) -> bytes:
     """Encode a message that announces the size in bytes of the model update or snapshot that follows."""
-    return seal_message(MessageKind.BLOCK, [n_bytes])
+    return encode_message(MessageKind.BLOCK, [n_bytes])
 
 
-def read_block_response(data: bytes) -> int:
-    with _read_response(data, MessageKind.BLOCK).reading(1) as head:
-        return head.integer()
+def decode_block_response(data: bytes) -> int:
+    with _decode_response(data, MessageKind.BLOCK).header_reader(1) as head:
+        return head.read_int()
 
 
-def rejection(error: PsError) -> bytes:
+def encode_error_response(error: PsError) -> bytes:
     """Encode an error message, which a shard sends instead of the normal response to a failed request."""
-    kind, facts = facts_of(error)
-    return seal_message(MessageKind.REJECTION, [kind, str(error), facts])
+    kind, facts = serialize_error(error)
+    return encode_message(MessageKind.REJECTION, [kind, str(error), facts])
 
 
-def _read_response(data: bytes, kind: MessageKind) -> Message:
+def _decode_response(data: bytes, kind: MessageKind) -> Message:
     """Parse a response, or raise the error that was sent instead."""
     message = Message(data, kind, MessageKind.REJECTION)
     if message.kind is not MessageKind.REJECTION:
         return message
-    with message.reading(3) as head:
-        error = error_of(head.text(), head.text(), head.octets())
+    with message.header_reader(3) as head:
+        error = deserialize_error(head.read_str(), head.read_str(), head.read_bytes())
     raise error
 
 
-def _requested(head: Fields) -> TargetShard:
-    return TargetShard(head.integer(), head.integer(least=1), head.optional_integer())
+def _target_shard(head: FieldReader) -> TargetShard:
+    return TargetShard(head.read_int(), head.read_int(least=1), head.read_optional_int())
 
 
-def _selection(head: Fields) -> Selection:
+def _decode_selection(head: FieldReader) -> Selection:
     tables = []
-    for name, entry in head.named("tables", 2):
-        fields = entry.inner("columns")
-        columns = tuple(fields.integer() for _ in range(fields.length))
+    for name, entry in head.read_named("tables", 2):
+        fields = entry.read_nested("columns")
+        columns = tuple(fields.read_int() for _ in range(fields.length))
         if len(set(columns)) < len(columns):
-            raise fields.malformed("lists a column twice")
+            raise fields.corruption_error("lists a column twice")
         tables.append((name, columns))
-    buckets = head.inner("buckets", 2)
-    first = buckets.integer(most=BUCKETS)
-    return Selection(tuple(tables), BucketRange(first, buckets.integer(first, BUCKETS)))
+    buckets = head.read_nested("buckets", 2)
+    first = buckets.read_int(most=BUCKETS)
+    return Selection(tuple(tables), BucketRange(first, buckets.read_int(first, BUCKETS)))
 
 
-def _membership(fields: Fields) -> Membership:
-    names = fields.inner("partitions")
+def _decode_membership(fields: FieldReader) -> Membership:
+    names = fields.read_nested("partitions")
     return Membership(
-        tuple(names.text() for _ in range(names.length)),
-        fields.integer(),
-        fields.integer(),
-        fields.optional_integer(),
-        fields.optional_integer(),
-        fields.integer() / 1_000,
+        tuple(names.read_str() for _ in range(names.length)),
+        fields.read_int(),
+        fields.read_int(),
+        fields.read_optional_int(),
+        fields.read_optional_int(),
+        fields.read_int() / 1_000,
     )

@@ -57,10 +57,10 @@ class RequestStream:
         clock: Clock,
         deadline_s: float,
     ) -> None:
-        self._call, self._error_of, self._on_response = call, error_of, on_response
+        self._call, self._make_error, self._on_response = call, error_of, on_response
         self._clock, self._deadline_s = clock, deadline_s
-        self._changing = threading.Lock()
-        self._changed = threading.Condition(self._changing)
+        self._lock = threading.Lock()
+        self._changed = threading.Condition(self._lock)
         self._pending: deque[PendingRequest[Any]] = deque()
         self._unsent: list[Packed] = []
         self._channel: Channel | None = None
@@ -78,7 +78,7 @@ class RequestStream:
     def add(self, request: Packed, decode: Callable[[ArrayMessage], T]) -> PendingRequest[T]:
         """Queue a request for the next flush()."""
         pending = PendingRequest(self, decode)
-        with self._changing:
+        with self._lock:
             if self._error is None:
                 self._pending.append(pending)
                 self._unsent.append(request)
@@ -88,25 +88,25 @@ class RequestStream:
 
     def flush(self) -> None:
         """Send the queued requests now, or once the response in flight has been read."""
-        with self._changing:
+        with self._lock:
             if self._is_busy or self._in_flight or not self._unsent:
                 return
             requests, self._unsent, self._in_flight = self._unsent, [], len(self._unsent)
             self._is_busy, self._due_s = True, self._clock.monotonic_s() + self._deadline_s
-        self._use(lambda channel: channel.send(requests))
+        self._run_exclusively(lambda channel: channel.send(requests))
 
     def wait_for(self, request: PendingRequest[T]) -> T:
         """Send a request if it is still queued, and wait for its response. A timeout ends the whole stream."""
         while request.outcome is None:
-            self._advance(request)
+            self._wait_or_receive(request)
             self.flush()
         if isinstance(request.outcome, PsError):
             raise request.outcome
         return request.outcome
 
-    def _advance(self, request: PendingRequest[T]) -> None:
+    def _wait_or_receive(self, request: PendingRequest[T]) -> None:
         """Wait for the thread that is using the connection, or else read the response in flight."""
-        with self._changing:
+        with self._lock:
             if request.outcome is not None or not (self._is_busy or self._in_flight):
                 return
             now_s, channel = self._clock.monotonic_s(), None if self._is_busy else self._channel
@@ -117,13 +117,13 @@ class RequestStream:
             elif self._changed.wait(self._due_s - now_s):
                 return
         if reads:
-            self._use(self._receive)
+            self._run_exclusively(self._receive_responses)
         else:
-            self._fail(None)
+            self._fail_stream(None)
 
-    def end(self, error: PsError) -> None:
+    def close(self, error: PsError) -> None:
         """End the stream and fail its pending requests, which may have taken effect anyway. Idempotent."""
-        with self._changing:
+        with self._lock:
             self._error = self._error or error
             self._unsent.clear()
             while self._pending:
@@ -134,31 +134,31 @@ class RequestStream:
             self._channel.interrupt()
         self._call.cancel()
 
-    def _fail(self, cause: grpc.RpcError | OSError | None) -> None:
+    def _fail_stream(self, cause: grpc.RpcError | OSError | None) -> None:
         # A rejection ends the call and the connection, but does not make the shard unavailable.
-        self.end(self._error or self._error_of(cause))
+        self.close(self._error or self._make_error(cause))
 
-    def _use(self, operation: Callable[[Channel], None]) -> None:
+    def _run_exclusively(self, operation: Callable[[Channel], None]) -> None:
         """Run an operation of the thread that made the stream busy. Any failure ends the stream."""
         assert self._channel is not None  # noqa: S101  # the stream is busy until it has connected
         try:
             operation(self._channel)
         except PsError as error:
-            self.end(error)
+            self.close(error)
         except OSError as error:
-            self._fail(error)
+            self._fail_stream(error)
         except BaseException:
-            self._fail(InterruptedError("the call was interrupted"))
+            self._fail_stream(InterruptedError("the call was interrupted"))
             raise
         finally:
-            with self._changing:
+            with self._lock:
                 self._is_busy = False
                 self._changed.notify_all()
 
-    def _receive(self, channel: Channel) -> None:
+    def _receive_responses(self, channel: Channel) -> None:
         responses = channel.receive()
         self._on_response()
-        with self._changing:
+        with self._lock:
             if self._error is not None:
                 return
             for response in responses[: self._in_flight]:
@@ -175,25 +175,25 @@ class RequestStream:
         try:
             channel = connect(next(self._call, b""))
         except PsError as error:
-            self.end(error)
+            self.close(error)
         except grpc.RpcError as error:
-            self._fail(error)
+            self._fail_stream(error)
         else:
             with closing(channel):
-                self._call.add_done_callback(self._fail)
-                with self._changing:
+                self._call.add_done_callback(self._fail_stream)
+                with self._lock:
                     self._channel, self._is_busy = channel, False
                     self._changed.notify_all()
                 self.flush()
-                self._watch()
-                with self._changing:
+                self._enforce_deadlines()
+                with self._lock:
                     self._changed.wait_for(lambda: not self._is_busy)
 
-    def _watch(self) -> None:
+    def _enforce_deadlines(self) -> None:
         left_s = self._deadline_s
         while not self._ended.wait(min(left_s, self._deadline_s / 2)):
-            with self._changing:
+            with self._lock:
                 now_s = self._clock.monotonic_s()
                 left_s = self._due_s - now_s if self._is_busy else self._deadline_s
             if left_s <= 0:
-                self._fail(None)
+                self._fail_stream(None)

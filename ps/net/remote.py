@@ -20,8 +20,8 @@ from trilith.base.errors import (
 )
 from trilith.base.rpc.addresses import host_of
 from trilith.base.rpc.grpc_tls import open_channel
-from trilith.base.rpc.listening import allow_more_files
-from trilith.base.rpc.metadata import credentials
+from trilith.base.rpc.listening import raise_open_file_limit
+from trilith.base.rpc.metadata import bearer_metadata
 from trilith.ps.block.codec import decode_block
 from trilith.ps.net import connection, messages
 from trilith.ps.net.channel import Channel
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import Pulled, Push, PushReceipt
+    from trilith.ps.messages import PulledWeights, Push, PushReceipt
     from trilith.ps.net.pushes import PendingRequest
     from trilith.ps.net.selection import Selection
     from trilith.ps.net.wire import ArrayMessage, Packed
@@ -75,43 +75,45 @@ class RemoteShard(ShardHandle):
         Creating a client also makes glibc keep freed memory for reuse (base.allocator).
         """
         keep_freed_memory()
-        allow_more_files()  # a worker has up to three connections to each shard
+        raise_open_file_limit()  # a worker has up to three connections to each shard
         self.address = address
         self.shard = shard
-        self._where = f"shard {shard} at {address}"
-        self._requested = TargetShard(shard, shards, generation)
+        self._display_name = f"shard {shard} at {address}"
+        self._target_shard = TargetShard(shard, shards, generation)
         self._clock = clock
         self._deadline_s = deadline_s
         # Whether a call has failed to reach the shard, with no successful call since.
         self.is_unavailable = False
-        self._token, self._tls, self._metadata = token.encode(), tls, credentials(token)
+        self._token, self._tls, self._metadata = token.encode(), tls, bearer_metadata(token)
         self._channel = open_channel(address, tls, connection.CLIENT_OPTIONS)
         unary, streamed = self._channel.unary_unary, self._channel.unary_stream
-        self._open: Any = streamed(connection.path(connection.OPEN))
-        self._fence: Any = unary(connection.path(connection.FENCE))
-        self._positions: Any = unary(connection.path(connection.POSITIONS))
-        self._align: Any = unary(connection.path(connection.ALIGN))
-        self._read: Any = streamed(connection.path(connection.READ))
-        self._base: Any = streamed(connection.path(connection.BASE))
-        self._changing = threading.Lock()
+        self._open: Any = streamed(connection.grpc_method_path(connection.OPEN))
+        self._fence: Any = unary(connection.grpc_method_path(connection.FENCE))
+        self._positions: Any = unary(connection.grpc_method_path(connection.POSITIONS))
+        self._align: Any = unary(connection.grpc_method_path(connection.ALIGN))
+        self._read: Any = streamed(connection.grpc_method_path(connection.READ))
+        self._base: Any = streamed(connection.grpc_method_path(connection.BASE))
+        self._lock = threading.Lock()
         # Pulls without dense variables have their own stream, so that they do not wait for pushes.
         self._streams: dict[str, RequestStream] = {}
         self._closed = self._is_holding = False
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingRequest[Pulled]:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingRequest[PulledWeights]:
         """Start fetching embeddings without waiting for them. Any number of fetches may be in flight."""
-        request = messages.pull_request(fids, dense=dense)
-        return self._send("training" if dense else "rows", request, messages.read_pulled_response)
+        request = messages.encode_pull_request(fids, dense=dense)
+        return self._send_request(
+            "training" if dense else "rows", request, messages.decode_pull_response
+        )
 
     def begin_push(self, push: Push) -> PendingRequest[PushReceipt]:
         """Send gradients to the shard without waiting. The caller must limit the requests in flight.
 
         The arrays may be reused once this returns.
         """
-        request = messages.push_request(push)
-        return self._send("training", request, messages.read_receipt_response)
+        request = messages.encode_push_request(push)
+        return self._send_request("training", request, messages.decode_push_response)
 
-    def hold(self) -> None:
+    def start_buffering(self) -> None:
         self._is_holding = True
 
     def flush(self) -> None:
@@ -119,17 +121,22 @@ class RemoteShard(ShardHandle):
         for stream in list(self._streams.values()):
             stream.flush()
 
-    def _send(
+    def _send_request(
         self, name: str, request: Packed, decode: Callable[[ArrayMessage], T]
     ) -> PendingRequest[T]:
-        with self._changing:
+        with self._lock:
             if self._closed:
-                raise self._gone("the client's connection to the shard was closed")
+                raise self._mark_down("the client's connection to the shard was closed")
             stream = self._streams.get(name)
             if stream is None or stream.has_ended:
-                call = self._open(messages.open_request(self._requested), metadata=self._metadata)
+                call = self._open(messages.encode_open(self._target_shard), metadata=self._metadata)
                 stream = self._streams[name] = RequestStream(
-                    call, self._connect, self._named, self._responded, self._clock, self._deadline_s
+                    call,
+                    self._connect,
+                    self._to_ps_error,
+                    self._mark_up,
+                    self._clock,
+                    self._deadline_s,
                 )
         description, buffers = request
         pending = stream.add((description, [b"".join(buffers)]), decode)
@@ -138,68 +145,72 @@ class RemoteShard(ShardHandle):
         return pending
 
     def _connect(self, opened: bytes) -> Channel:
-        (port, ticket), host = messages.read_opened_response(opened), host_of(self.address)
+        (port, ticket), host = messages.decode_open_response(opened), host_of(self.address)
         try:
             with socket.create_connection((host, port), connection.CONNECT_MS / 1_000) as connected:
                 connected.sendall(ticket)
                 return Channel(connected.dup(), self._token, self._tls, host)
         except OSError as error:
-            raise self._gone(f"cannot connect to its port {port} for training: {error}") from error
+            raise self._mark_down(
+                f"cannot connect to its port {port} for training: {error}"
+            ) from error
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        request = messages.fence_request(self._requested, owners)
-        messages.read_fenced_response(self._call(self._fence, request))
+        request = messages.encode_fence_request(self._target_shard, owners)
+        messages.decode_fence_response(self._call_unary(self._fence, request))
 
     def positions(self) -> Positions:
-        request = messages.positions_request(self._requested)
-        return messages.read_positions_response(self._call(self._positions, request))
+        request = messages.encode_positions_request(self._target_shard)
+        return messages.decode_positions_response(self._call_unary(self._positions, request))
 
     def align(self, report: Report, wait_s: float) -> Window | None:
-        request = messages.align_request(self._requested, report, int(wait_s * 1_000))
-        return messages.read_window_response(self._call(self._align, request))
+        request = messages.encode_align_request(self._target_shard, report, int(wait_s * 1_000))
+        return messages.decode_align_response(self._call_unary(self._align, request))
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
         """Return the shard's model updates after version `after`, waiting up to `wait_s` for the first.
 
         Raises CorruptBlockError. After BlockGapError or ForeignBlockError, reload a snapshot with base().
         """
-        request = messages.read_request(self._requested, after, int(wait_s * 1_000), selection)
-        return list(self._blocks(self._read, request, wait_s + self._deadline_s))
+        request = messages.encode_read_request(
+            self._target_shard, after, int(wait_s * 1_000), selection
+        )
+        return list(self._stream_blocks(self._read, request, wait_s + self._deadline_s))
 
     def base(self, selection: Selection | None = None) -> Iterator[Block]:
         """Yield a full snapshot of the shard, or its selected part, in pieces. Raises CorruptBlockError."""
-        request = messages.base_request(self._requested, selection)
-        return self._blocks(self._base, request, _BASE_STALL_S)
+        request = messages.encode_base_request(self._target_shard, selection)
+        return self._stream_blocks(self._base, request, _BASE_STALL_S)
 
     def close(self) -> None:
         """Close the connection, which fails in-flight calls. Safe to call twice."""
-        with self._changing:
+        with self._lock:
             self._closed = True
         for stream in self._streams.values():
-            stream.end(self._gone("the client's connection to the shard was closed"))
+            stream.close(self._mark_down("the client's connection to the shard was closed"))
         self._channel.close()
 
-    def _call(self, method: Any, request: bytes) -> bytes:
+    def _call_unary(self, method: Any, request: bytes) -> bytes:
         try:
             call = method.future(request, timeout=self._deadline_s, metadata=self._metadata)
             response: bytes = call.result()
         except grpc.RpcError as error:
-            raise self._named(error) from error
+            raise self._to_ps_error(error) from error
         except (ValueError, grpc.FutureCancelledError) as error:  # the channel is closed
-            raise self._gone("the client's connection to the shard was closed") from error
-        self._responded()
+            raise self._mark_down("the client's connection to the shard was closed") from error
+        self._mark_up()
         return response
 
-    def _blocks(self, method: Any, request: bytes, stall_s: float) -> Iterator[Block]:
+    def _stream_blocks(self, method: Any, request: bytes, stall_s: float) -> Iterator[Block]:
         """Yield the blocks of a streaming call, which may take any time unless it stalls for `stall_s`."""
         try:
             call = method(request, metadata=self._metadata)
-        except ValueError as error:  # as in _call
-            raise self._gone("the client's connection to the shard was closed") from error
+        except ValueError as error:  # as in _call_unary
+            raise self._mark_down("the client's connection to the shard was closed") from error
         progress: SimpleQueue[bool] = SimpleQueue()
         stalled = threading.Event()
 
-        def watch() -> None:
+        def cancel_if_stalled() -> None:
             try:
                 while progress.get(timeout=stall_s):
                     pass
@@ -207,65 +218,65 @@ class RemoteShard(ShardHandle):
                 stalled.set()
                 call.cancel()
 
-        def received(frame: bytes) -> bytes:
+        def record_frame(frame: bytes) -> bytes:
             progress.put(item=True)
             return frame
 
         try:
-            threading.Thread(target=watch, name="stream-deadline", daemon=True).start()
-            for announced in (frames := map(received, call)):
-                yield self._block(messages.read_block_response(announced), frames)
+            threading.Thread(target=cancel_if_stalled, name="stream-deadline", daemon=True).start()
+            for announced in (frames := map(record_frame, call)):
+                yield self._assemble_block(messages.decode_block_response(announced), frames)
         except grpc.RpcError as error:
-            raise self._named(None if stalled.is_set() else error, stall_s) from error
+            raise self._to_ps_error(None if stalled.is_set() else error, stall_s) from error
         finally:
             progress.put(item=False)
             call.cancel()
-        self._responded()
+        self._mark_up()
 
-    def _block(self, n_bytes: int, frames: Iterator[bytes]) -> Block:
+    def _assemble_block(self, n_bytes: int, frames: Iterator[bytes]) -> Block:
         try:
             data = np.empty(n_bytes, dtype=np.uint8).data
         except (MemoryError, ValueError) as error:
             raise CorruptMessageError(
-                f"{self._where} announced a block of {n_bytes:,} bytes, which does not fit in memory"
+                f"{self._display_name} announced a block of {n_bytes:,} bytes, which does not fit in memory"
             ) from error
         at = 0
         while at < n_bytes:
             piece = next(frames, b"")
             if not 0 < len(piece) <= n_bytes - at:
                 raise CorruptMessageError(
-                    f"{self._where} sent an unexpected piece of {len(piece)} bytes at offset {at} of a "
+                    f"{self._display_name} sent an unexpected piece of {len(piece)} bytes at offset {at} of a "
                     f"block of {n_bytes} bytes"
                 )
             data[at : at + len(piece)] = piece
             at += len(piece)
         return decode_block(data)
 
-    def _named(
+    def _to_ps_error(
         self, error: grpc.RpcError | OSError | None, deadline_s: float | None = None
     ) -> PsError:
         """Convert a gRPC or socket error, or None for a timeout, to a PsError."""
         deadline_s = self._deadline_s if deadline_s is None else deadline_s
         if error is None:
-            return self._gone(f"no response within {deadline_s:g} s")
+            return self._mark_down(f"no response within {deadline_s:g} s")
         if isinstance(error, OSError):
-            return self._gone(str(error))
+            return self._mark_down(str(error))
         # Every RpcError from a call is also a grpc.Call, which its type does not express.
         call: Any = error
         code: grpc.StatusCode = call.code()
         if code is grpc.StatusCode.UNAUTHENTICATED:
-            return TokenRefusedError(self._where)
+            return TokenRefusedError(self._display_name)
         if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
             return ShapeError(
-                f"the message is too large for {self._where} ({call.details()}); use smaller batches"
+                f"the message is too large for {self._display_name} ({call.details()}); use smaller batches"
             )
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            return self._gone(f"no response within {deadline_s:g} s")
-        return self._gone(f"{code.name.lower()}: {call.details()}")
+            return self._mark_down(f"no response within {deadline_s:g} s")
+        return self._mark_down(f"{code.name.lower()}: {call.details()}")
 
-    def _responded(self) -> None:
+    def _mark_up(self) -> None:
         self.is_unavailable = False
 
-    def _gone(self, why: str) -> ShardUnavailableError:
+    def _mark_down(self, why: str) -> ShardUnavailableError:
         self.is_unavailable = True
-        return ShardUnavailableError(self._where, why)
+        return ShardUnavailableError(self._display_name, why)

@@ -25,10 +25,10 @@ class RoutingTable:
     leaders: tuple[Leader | None, ...]
 
     @property
-    def shards(self) -> int:
+    def shard_count(self) -> int:
         return len(self.leaders)
 
     @property
-    def is_whole(self) -> bool:
+    def has_all_leaders(self) -> bool:
         """Whether every shard has a leader."""
         return all(leader is not None for leader in self.leaders)

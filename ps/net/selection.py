@@ -11,7 +11,7 @@ import numpy as np
 from trilith.base.errors import ShapeError
 from trilith.ps.block.block import DenseDelta
 from trilith.ps.block.codec import encoded_parts
-from trilith.ps.store.rows import ALL_BUCKETS, BucketRange, in_buckets
+from trilith.ps.store.rows import ALL_BUCKETS, BucketRange, rows_in_buckets
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, TableDelta
@@ -31,12 +31,12 @@ class Selection:
     tables: tuple[tuple[str, tuple[int, ...]], ...]
     buckets: BucketRange = ALL_BUCKETS
 
-    def of(self, block: Block) -> Block:
+    def select_from(self, block: Block) -> Block:
         """Return the selected tables and rows of a model update. Raises ShapeError for a missing column."""
         return replace(
             block,
             tables={
-                name: self._rows(name, block.tables[name], columns)
+                name: self._select_rows(name, block.tables[name], columns)
                 for name, columns in self.tables
                 if name in block.tables
             },
@@ -46,19 +46,19 @@ class Selection:
             filters={},
         )
 
-    def _rows(self, table: str, rows: TableDelta, columns: tuple[int, ...]) -> TableDelta:
+    def _select_rows(self, table: str, rows: TableDelta, columns: tuple[int, ...]) -> TableDelta:
         if columns and max(columns) >= rows.state.shape[1]:
             raise ShapeError(
                 f"a replica requested column {max(columns)} of the optimizer state of table {table!r}, "
                 f"which has only {rows.state.shape[1]}; serve with the same job file that the shards "
                 "train with"
             )
-        return in_buckets(replace(rows, state=rows.state[:, list(columns)]), *self.buckets)
+        return rows_in_buckets(replace(rows, state=rows.state[:, list(columns)]), *self.buckets)
 
 
-def selected(block: Block, selection: Selection | None) -> Block:
+def apply_selection(block: Block, selection: Selection | None) -> Block:
     """Return the selected part of a model update, or the whole update if `selection` is None."""
-    return block if selection is None else selection.of(block)
+    return block if selection is None else selection.select_from(block)
 
 
 @dataclass(slots=True)
@@ -77,17 +77,19 @@ class SelectionCache:
         self._lock = threading.Lock()
         self._newest: list[_Encodings] = []
 
-    def encoded(self, block: Block, selection: Selection | None) -> list[bytes | memoryview]:
+    def encode_selection(
+        self, block: Block, selection: Selection | None
+    ) -> list[bytes | memoryview]:
         """Serialize the selected part of a block, and return the bytes in pieces. Raises ShapeError."""
         if selection is None:
             return list(encoded_parts(block))
-        found = self._encodings(block)
+        found = self._get_cache_entry(block)
         with found.lock:
             if selection not in found.parts:
-                found.parts[selection] = list(encoded_parts(selection.of(block)))
+                found.parts[selection] = list(encoded_parts(selection.select_from(block)))
             return found.parts[selection]
 
-    def _encodings(self, block: Block) -> _Encodings:
+    def _get_cache_entry(self, block: Block) -> _Encodings:
         """Return a model update's cache entry, creating it if needed. Only the newest ones stay cached."""
         with self._lock:
             found = next((entry for entry in self._newest if entry.block is block), None)

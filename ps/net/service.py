@@ -13,7 +13,7 @@ from trilith.base.errors import PsError, ShardFaultError
 from trilith.base.rpc.metadata import bearer_token
 from trilith.ps.net import connection, messages
 from trilith.ps.net.channel import Channel
-from trilith.ps.net.selection import SelectionCache, selected
+from trilith.ps.net.selection import SelectionCache, apply_selection
 from trilith.ps.net.wire import is_pull
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class DataService:
 
     def handlers(self) -> grpc.GenericRpcHandler:
         """Return the handler to register with a gRPC server."""
-        unary, streamed = self._unary, self._streamed
+        unary, streamed = self._unary_handler, self._streaming_handler
         return grpc.method_handlers_generic_handler(
             connection.SERVICE,
             {
@@ -60,41 +60,43 @@ class DataService:
             },
         )
 
-    def _unary(
+    def _unary_handler(
         self, call: Call, respond: Callable[[bytes], bytes]
     ) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Wrap a unary handler as a streaming one, so that the token is checked before the body is read."""
 
-        def admitted(requests: Iterator[bytes], context: grpc.ServicerContext) -> bytes:
-            self._admit(context)
+        def authorized_handler(requests: Iterator[bytes], context: grpc.ServicerContext) -> bytes:
+            self._check_token(context)
             request = next(requests, b"")
             try:
                 return respond(request)
             except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-                return _rejection(call, error)
+                return _error_response(call, error)
 
-        return grpc.stream_unary_rpc_method_handler(admitted)
+        return grpc.stream_unary_rpc_method_handler(authorized_handler)
 
-    def _streamed(
+    def _streaming_handler(
         self, answers: Callable[[bytes, grpc.ServicerContext], Iterator[bytes]]
     ) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Wrap a handler that streams responses, so that the token is checked before the request is read."""
 
-        def admitted(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
-            self._admit(context)
+        def authorized_handler(
+            requests: Iterator[bytes], context: grpc.ServicerContext
+        ) -> Iterator[bytes]:
+            self._check_token(context)
             yield from answers(next(requests, b""), context)
 
-        return grpc.stream_stream_rpc_method_handler(admitted)
+        return grpc.stream_stream_rpc_method_handler(authorized_handler)
 
     def open(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
         """Issue a ticket for a connection, and serve the connection for as long as this call lasts."""
         try:
-            requested = messages.read_open_request(request)
+            requested = messages.decode_open_request(request)
         except PsError as error:
-            yield messages.rejection(error)
+            yield messages.encode_error_response(error)
             return
-        with self._port.expecting() as (ticket, arrivals):
-            yield messages.opened_response(self._port.port, ticket)
+        with self._port.expect_connection() as (ticket, arrivals):
+            yield messages.encode_open_response(self._port.port, ticket)
             is_active = context.add_callback(lambda: arrivals.put(None))
             connected = arrivals.get() if is_active else None
         if connected is None:
@@ -102,23 +104,23 @@ class DataService:
         try:
             with closing(Channel(connected, self._token, self._tls)) as channel:
                 if context.add_callback(channel.interrupt):
-                    self._serve(channel, requested)
+                    self._serve_channel(channel, requested)
                     # The end of the call must not overtake the rejection, so the client ends it.
                     channel.read(memoryview(bytearray(1)))
         except OSError as error:
             context.abort(grpc.StatusCode.UNAVAILABLE, f"the training connection failed ({error})")
 
-    def _serve(self, channel: Channel, requested: TargetShard) -> None:
+    def _serve_channel(self, channel: Channel, requested: TargetShard) -> None:
         """Handle bundles of pushes and pulls until a request is rejected. Raises OSError."""
         is_accepted = True
         try:
             while is_accepted:
-                responses, is_accepted = self._handle(channel.receive(), requested)
+                responses, is_accepted = self._handle_requests(channel.receive(), requested)
                 channel.send(responses)
         except PsError as error:  # the frame is corrupt or too large
-            channel.send([messages.packed_rejection(_reported("push", error))])
+            channel.send([messages.pack_error_response(_report_error("push", error))])
 
-    def _handle(
+    def _handle_requests(
         self, requests: list[ArrayMessage], requested: TargetShard
     ) -> tuple[list[Packed], bool]:
         """Return the responses in order, up to the first rejection, and whether there is no rejection."""
@@ -129,83 +131,87 @@ class DataService:
             try:
                 # A pull changes nothing, so the check of the previous request suffices.
                 if call == "push" or not responses:
-                    self._check(requested, call)
+                    self._check_target_shard(requested, call)
                 if call == "pull":
-                    fids, dense = messages.read_pull_request(request)
-                    responses.append(messages.pulled_response(data.pull(fids, dense=dense)))
+                    fids, dense = messages.decode_pull_request(request)
+                    responses.append(messages.encode_pull_response(data.pull(fids, dense=dense)))
                 else:
-                    receipt = data.push(messages.read_push_request(request))
-                    responses.append(messages.receipt_response(receipt))
+                    receipt = data.push(messages.decode_push_request(request))
+                    responses.append(messages.encode_push_response(receipt))
             except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-                return [*responses, messages.packed_rejection(_reported(call, error))], False
+                return [*responses, messages.pack_error_response(_report_error(call, error))], False
         return responses, True
 
     def fence(self, request: bytes) -> bytes:
         """Reject future gradient pushes from workers that no longer own the given stream partitions."""
-        requested, owners = messages.read_fence_request(request)
-        self._check(requested, "fence")
+        requested, owners = messages.decode_fence_request(request)
+        self._check_target_shard(requested, "fence")
         self._data.fence(owners)
-        return messages.fenced_response()
+        return messages.encode_fence_response()
 
     def positions(self, request: bytes) -> bytes:
-        self._check(messages.read_positions_request(request), "positions")
-        return messages.positions_response(self._data.positions())
+        self._check_target_shard(messages.decode_positions_request(request), "positions")
+        return messages.encode_positions_response(self._data.positions())
 
     def align(self, request: bytes) -> bytes:
         """Return the event-time window that a worker may train on, waiting up to the request's timeout."""
-        requested, report, wait_ms = messages.read_align_request(request)
-        self._check(requested, "align")
+        requested, report, wait_ms = messages.decode_align_request(request)
+        self._check_target_shard(requested, "align")
         wait_s = min(wait_ms / 1_000, _LONGEST_WAIT_S)
-        return messages.window_response(self._data.align(report, wait_s))
+        return messages.encode_align_response(self._data.align(report, wait_s))
 
     def read(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
         """Stream the model updates after the requested version, waiting up to a timeout for the first."""
         try:
-            requested, after, wait_ms, selection = messages.read_read_request(request)
-            self._check(requested, "read")
+            requested, after, wait_ms, selection = messages.decode_read_request(request)
+            self._check_target_shard(requested, "read")
             left_s = min(wait_ms / 1_000, _LONGEST_READ_S)
             blocks = self._data.read(after, min(left_s, _LONGEST_WAIT_S))
             while not blocks and left_s > _LONGEST_WAIT_S and context.is_active():
                 left_s -= _LONGEST_WAIT_S
                 blocks = self._data.read(after, min(left_s, _LONGEST_WAIT_S))
         except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-            yield _rejection("read", error)
+            yield _error_response("read", error)
             return
         for block in blocks:
-            yield from self._pieces("read", block, selection)
+            yield from self._iter_pieces("read", block, selection)
 
     def base(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
         del context
         try:
-            requested, selection = messages.read_base_request(request)
-            self._check(requested, "base")
+            requested, selection = messages.decode_base_request(request)
+            self._check_target_shard(requested, "base")
             for piece in self._data.base():
                 # Select here, because a piece has only one reader and must not be cached.
-                yield from self._pieces("base", selected(piece, selection), selection=None)
+                yield from self._iter_pieces(
+                    "base", apply_selection(piece, selection), selection=None
+                )
         except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-            yield _rejection("base", error)
+            yield _error_response("base", error)
 
-    def _pieces(self, call: Call, block: Block, selection: Selection | None) -> Iterator[bytes]:
+    def _iter_pieces(
+        self, call: Call, block: Block, selection: Selection | None
+    ) -> Iterator[bytes]:
         """Yield the requested part of a model update: first its size, then its bytes in pieces."""
         try:
-            parts = self._selections.encoded(block, selection)
+            parts = self._selections.encode_selection(block, selection)
         except PsError as error:
-            yield _rejection(call, error)
+            yield _error_response(call, error)
             return
-        yield messages.block_response(sum(map(len, parts)))
-        yield from _regrouped(parts)
+        yield messages.encode_block_response(sum(map(len, parts)))
+        yield from _rechunk_bytes(parts)
 
-    def _check(self, requested: TargetShard, call: Call) -> None:
-        self._data.check(requested.shard, requested.shards, call, requested.generation)
+    def _check_target_shard(self, requested: TargetShard, call: Call) -> None:
+        self._data.check_can_serve(requested.shard, requested.shards, call, requested.generation)
 
-    def _admit(self, context: grpc.ServicerContext) -> None:
+    def _check_token(self, context: grpc.ServicerContext) -> None:
         """Abort a call that lacks the right token. The comparison takes constant time."""
         said = bearer_token(context.invocation_metadata())
         if not hmac.compare_digest(said, self._token):
             context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token is wrong or missing")
 
 
-def _regrouped(parts: list[bytes | memoryview]) -> Iterator[bytes]:
+def _rechunk_bytes(parts: list[bytes | memoryview]) -> Iterator[bytes]:
     """Yield the bytes in pieces of about _PIECE_BYTES, so that they are never in memory twice."""
     held: list[bytes | memoryview] = []
     held_bytes = 0
@@ -220,11 +226,11 @@ def _regrouped(parts: list[bytes | memoryview]) -> Iterator[bytes]:
         yield b"".join(held)
 
 
-def _rejection(call: Call, error: Exception) -> bytes:
-    return messages.rejection(_reported(call, error))
+def _error_response(call: Call, error: Exception) -> bytes:
+    return messages.encode_error_response(_report_error(call, error))
 
 
-def _reported(call: Call, error: Exception) -> PsError:
+def _report_error(call: Call, error: Exception) -> PsError:
     """Log a failed call, and return the error for its client."""
     if isinstance(error, PsError):
         logger.info("%s rejected: %s", call, error)

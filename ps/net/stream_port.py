@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, cast
 
-from trilith.base.rpc.listening import listeners, max_connections
+from trilith.base.rpc.listening import max_connections, open_listeners
 from trilith.ps.net.connection import CONNECT_MS
 
 if TYPE_CHECKING:
@@ -31,28 +31,28 @@ class StreamPort:
 
     def __init__(self, host: str, clock: Clock) -> None:
         """Listen on a free port. Raises PortUnavailableError."""
-        self._listeners = listeners(host, 0, backlog=socket.SOMAXCONN)
+        self._listeners = open_listeners(host, 0, backlog=socket.SOMAXCONN)
         self.port: int = self._listeners[0].getsockname()[1]
         self._clock = clock
         self._selector = selectors.DefaultSelector()
-        self._changing = threading.Lock()
-        self._expected: dict[bytes, SimpleQueue[socket.socket | None]] = {}
+        self._lock = threading.Lock()
+        self._expected_tickets: dict[bytes, SimpleQueue[socket.socket | None]] = {}
         # The deadline of each connection without a ticket, oldest first.
-        self._unknown: dict[socket.socket, float] = {}
+        self._ticket_deadlines: dict[socket.socket, float] = {}
         self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="stream-port", daemon=True)
+        self._thread = threading.Thread(target=self._accept_loop, name="stream-port", daemon=True)
         self._thread.start()
 
     @contextmanager
-    def expecting(self) -> Iterator[tuple[bytes, SimpleQueue[socket.socket | None]]]:
+    def expect_connection(self) -> Iterator[tuple[bytes, SimpleQueue[socket.socket | None]]]:
         """Yield a new ticket, and the queue in which its connection will arrive."""
         ticket, arrivals = secrets.token_bytes(_TICKET_BYTES), SimpleQueue[socket.socket | None]()
-        self._expected[ticket] = arrivals
+        self._expected_tickets[ticket] = arrivals
         try:
             yield ticket, arrivals
         finally:
-            with self._changing:
-                self._expected.pop(ticket, None)
+            with self._lock:
+                self._expected_tickets.pop(ticket, None)
             while not arrivals.empty():
                 if late := arrivals.get():
                     late.close()
@@ -64,7 +64,7 @@ class StreamPort:
             self._listeners[0].shutdown(socket.SHUT_RDWR)
         self._thread.join()
 
-    def _run(self) -> None:
+    def _accept_loop(self) -> None:
         for listener in self._listeners:
             listener.settimeout(0)
             self._selector.register(listener, selectors.EVENT_READ)
@@ -72,13 +72,13 @@ class StreamPort:
             now_s = self._clock.monotonic_s()
             for key, _ in self._selector.select(_POLL_S):
                 ready = cast("socket.socket", key.fileobj)
-                (self._accept if key.data is None else self._identify)(ready)
-            for oldest, deadline_s in list(self._unknown.items()):
-                if now_s < deadline_s and len(self._unknown) <= max_connections() // 4:
+                (self._accept if key.data is None else self._read_ticket)(ready)
+            for oldest, deadline_s in list(self._ticket_deadlines.items()):
+                if now_s < deadline_s and len(self._ticket_deadlines) <= max_connections() // 4:
                     break
-                self._forget(oldest).close()
+                self._unregister_socket(oldest).close()
         self._selector.close()
-        for held in (*self._listeners, *self._unknown):
+        for held in (*self._listeners, *self._ticket_deadlines):
             held.close()
 
     def _accept(self, listener: socket.socket) -> None:
@@ -91,24 +91,24 @@ class StreamPort:
             )
             return
         connected.settimeout(0)
-        self._unknown[connected] = self._clock.monotonic_s() + CONNECT_MS / 1_000
+        self._ticket_deadlines[connected] = self._clock.monotonic_s() + CONNECT_MS / 1_000
         self._selector.register(connected, selectors.EVENT_READ, bytearray())
 
-    def _identify(self, connected: socket.socket) -> None:
+    def _read_ticket(self, connected: socket.socket) -> None:
         ticket, more = self._selector.get_key(connected).data, b""
         with suppress(OSError):  # like the end of the connection
             more = connected.recv(_TICKET_BYTES - len(ticket))
         ticket += more
         if more and len(ticket) < _TICKET_BYTES:
             return
-        self._forget(connected)
-        with self._changing:
-            if arrivals := self._expected.pop(bytes(ticket), None):
+        self._unregister_socket(connected)
+        with self._lock:
+            if arrivals := self._expected_tickets.pop(bytes(ticket), None):
                 arrivals.put(connected)
             else:
                 connected.close()
 
-    def _forget(self, connected: socket.socket) -> socket.socket:
-        del self._unknown[connected]
+    def _unregister_socket(self, connected: socket.socket) -> socket.socket:
+        del self._ticket_deadlines[connected]
         self._selector.unregister(connected)
         return connected

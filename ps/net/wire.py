@@ -26,8 +26,8 @@ import numpy as np
 import xxhash
 
 from trilith.base.errors import CorruptFileError, CorruptMessageError, ShapeError
-from trilith.ps.block.codec import padded, padding
-from trilith.ps.block.fields import Fields
+from trilith.ps.block.codec import padded_size, padding_bytes
+from trilith.ps.block.fields import FieldReader
 from trilith.ps.net.connection import MOST_BYTES
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ _LAYOUT = struct.Struct("<II")
 # The layouts that each end of a connection remembers. A sender that needs more reuses their numbers.
 _MOST_LAYOUTS = 64
 _MAX_RANK = 32
-_GAPS = [padding(size) for size in range(8)]
+_GAPS = [padding_bytes(size) for size in range(8)]
 
 
 class MessageKind(IntEnum):
@@ -74,7 +74,7 @@ class MessageKind(IntEnum):
 _U64, _U32, _F32 = np.dtype("<u8"), np.dtype("<u4"), np.dtype("<f4")
 
 
-class _Form(NamedTuple):
+class _MessageFormat(NamedTuple):
     """The struct format of a kind's numbers, the further numbers for each label, and its groups of arrays.
 
     A group has a title, a dtype, and a rank or None for any rank.
@@ -88,12 +88,14 @@ class _Form(NamedTuple):
 _FIDS, _DENSE = ("fids of table", _U64, 1), ("dense variable", _F32, None)
 _GRADIENTS = ("gradients of table", _F32, 2), ("counts of table", _U32, 1)
 _PROJECTIONS, _ROWS = ("projections of table", _F32, 1), ("rows of table", _F32, 2)
-_FORMS: dict[int, _Form] = {
-    MessageKind.PULL: _Form("q", "", (_FIDS,)),
-    MessageKind.PUSH: _Form("6qd", "2q", (_FIDS, *_GRADIENTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS)),
-    MessageKind.PULLED: _Form("q", "", (_ROWS, _DENSE)),
-    MessageKind.RECEIPT: _Form("3q"),
-    MessageKind.REJECTION: _Form(""),
+_FORMS: dict[int, _MessageFormat] = {
+    MessageKind.PULL: _MessageFormat("q", "", (_FIDS,)),
+    MessageKind.PUSH: _MessageFormat(
+        "6qd", "2q", (_FIDS, *_GRADIENTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS)
+    ),
+    MessageKind.PULLED: _MessageFormat("q", "", (_ROWS, _DENSE)),
+    MessageKind.RECEIPT: _MessageFormat("3q"),
+    MessageKind.REJECTION: _MessageFormat(""),
 }
 
 # A kind, labels, and the group, name and rank of each array.
@@ -132,14 +134,14 @@ def pack(
             values += array.shape
             parts += np.ascontiguousarray(array), _GAPS[array.nbytes & 7]
     try:
-        parts[0] = _head(kind, len(labels), len(values) - len(numbers)).pack(*values)
+        parts[0] = _head_struct(kind, len(labels), len(values) - len(numbers)).pack(*values)
     except struct.error as error:
         raise ShapeError(f"cannot encode a {kind.name.lower()} message ({error})") from error
     return (kind, labels, tuple(listed)), parts
 
 
 @lru_cache(1_024)
-def _head(kind: int, labels: int, dimensions: int) -> struct.Struct:
+def _head_struct(kind: int, labels: int, dimensions: int) -> struct.Struct:
     return struct.Struct(f"<{_FORMS[kind].numbers}{_FORMS[kind].per_label * labels}{dimensions}Q")
 
 
@@ -150,11 +152,11 @@ def join_messages(messages: Iterable[Packed], sent: dict[Description, int]) -> b
         if (number := sent.get(description)) is not None:
             parts.append(_LAYOUT.pack(number, 0))
         else:
-            packed = _packed(MessageKind(description[0]), description)
+            packed = _pack_head(MessageKind(description[0]), description)
             if len(sent) == _MOST_LAYOUTS:
                 sent.clear()
             number = sent[description] = len(sent)
-            parts += _LAYOUT.pack(number, len(packed)), packed, padding(len(packed))
+            parts += _LAYOUT.pack(number, len(packed)), packed, padding_bytes(len(packed))
         parts += buffers
     frame = bytearray().join(parts)
     if (size := len(frame) - FRAME.size) > MOST_BYTES:
@@ -175,18 +177,18 @@ def read_prelude(prelude: memoryview) -> tuple[int, int]:
 
 
 def split_messages(
-    body: memoryview, checksum: int, layouts: dict[int, Layout]
+    body: memoryview, checksum: int, layouts: dict[int, MessageLayout]
 ) -> list[ArrayMessage]:
     """Decode a frame's body, and add new layouts to those of its connection. Raises CorruptMessageError."""
-    _verify(body, checksum)
+    _verify_checksum(body, checksum)
     messages, at = [], 0
     try:
         while at < len(body):
             number, size = _LAYOUT.unpack_from(body, at)
             at += _LAYOUT.size
             if size and number < _MOST_LAYOUTS:
-                layouts[number] = Layout(_unpacked(body[at : at + size]))
-                at += padded(size)
+                layouts[number] = MessageLayout(_unpack_head(body[at : at + size]))
+                at += padded_size(size)
             if number not in layouts:
                 raise CorruptMessageError(f"a message has the unknown layout {number}")
             message, at = layouts[number].read(body, at)
@@ -204,26 +206,26 @@ def is_pull(message: ArrayMessage) -> bool:
     return message.kind == MessageKind.PULL
 
 
-class Layout:
+class MessageLayout:
     """A validated description of array messages, which decodes them without further checks in Python."""
 
     def __init__(self, description: object) -> None:
-        fields = Fields("message", description, "layout", 3)
-        self._kind, labels = fields.integer(), fields.inner("labels")
+        fields = FieldReader("message", description, "layout", 3)
+        self._kind, labels = fields.read_int(), fields.read_nested("labels")
         if (form := _FORMS.get(self._kind)) is None:
-            raise fields.malformed(f"has the unknown kind {self._kind}")
-        self._labels = tuple(labels.text() for _ in range(labels.length))
+            raise fields.corruption_error(f"has the unknown kind {self._kind}")
+        self._labels = tuple(labels.read_str() for _ in range(labels.length))
         self._groups: list[dict[str, npt.NDArray[Any]]] = [{}] * len(form.groups)
         self._arrays: list[tuple[int, str, np.dtype[Any], slice]] = []
-        self._numbers = end = _head(self._kind, labels.length, 0).size // 8
-        for entry in fields.entries("arrays", 3):
-            group, name = entry.integer(most=len(form.groups) - 1), entry.text()
+        self._number_count = end = _head_struct(self._kind, labels.length, 0).size // 8
+        for entry in fields.read_entries("arrays", 3):
+            group, name = entry.read_int(most=len(form.groups) - 1), entry.read_str()
             _, dtype, rank = form.groups[group]
-            begin, end = end, end + entry.integer(rank or 0, rank or _MAX_RANK)
+            begin, end = end, end + entry.read_int(rank or 0, rank or _MAX_RANK)
             self._arrays.append((group, name, dtype, slice(begin, end)))
         if len({array[:2] for array in self._arrays}) < len(self._arrays):
-            raise fields.malformed("lists an array twice")
-        self._head = _head(self._kind, labels.length, end - self._numbers)
+            raise fields.corruption_error("lists an array twice")
+        self._head = _head_struct(self._kind, labels.length, end - self._number_count)
 
     def read(self, body: memoryview, at: int) -> tuple[ArrayMessage, int]:
         """Return the message at an offset, and its end. struct and NumPy reject sizes that overrun `body`."""
@@ -233,13 +235,15 @@ class Layout:
         for group, name, dtype, shape in self._arrays:
             groups[group][name] = array = np.ndarray(head[shape], dtype, body, at)
             at += (array.nbytes + 7) & -8
-        return ArrayMessage(self._kind, self._labels, head[: self._numbers], groups), at
+        return ArrayMessage(self._kind, self._labels, head[: self._number_count], groups), at
 
 
-def seal_message(kind: MessageKind, head: Sequence[object]) -> bytes:
+def encode_message(kind: MessageKind, head: Sequence[object]) -> bytes:
     """Serialize a message. Raises ShapeError if the head contains a value that msgpack cannot encode."""
-    packed = _packed(kind, head)
-    whole = _PRELUDE.pack(MAGIC, VERSION, kind, len(packed), 0) + packed + padding(len(packed))
+    packed = _pack_head(kind, head)
+    whole = (
+        _PRELUDE.pack(MAGIC, VERSION, kind, len(packed), 0) + packed + padding_bytes(len(packed))
+    )
     return whole + _CHECKSUM.pack(xxhash.xxh3_64_intdigest(whole))
 
 
@@ -251,39 +255,39 @@ class Message:
 
     def __init__(self, data: bytes | memoryview, *expected: MessageKind) -> None:
         view = memoryview(data)
-        head_bytes, kind = _prelude(view)
-        whole = padded(_PRELUDE.size + head_bytes) + _CHECKSUM.size
+        head_bytes, kind = _parse_prelude(view)
+        whole = padded_size(_PRELUDE.size + head_bytes) + _CHECKSUM.size
         if len(view) != whole:
             raise CorruptMessageError(
                 f"corrupt message: it has {len(view)} bytes, but declares {whole}"
             )
-        _verify(view[: -_CHECKSUM.size], *_CHECKSUM.unpack(view[-_CHECKSUM.size :]))
+        _verify_checksum(view[: -_CHECKSUM.size], *_CHECKSUM.unpack(view[-_CHECKSUM.size :]))
         if kind not in expected:
             names = " or ".join(kind.name.lower() for kind in expected)
             raise CorruptMessageError(f"received a message of kind {kind}, expected {names}")
         self.kind = expected[expected.index(kind)]
-        self._head = _unpacked(view[_PRELUDE.size : _PRELUDE.size + head_bytes])
+        self._head = _unpack_head(view[_PRELUDE.size : _PRELUDE.size + head_bytes])
 
     @contextmanager
-    def reading(self, length: int) -> Iterator[Fields]:
+    def header_reader(self, length: int) -> Iterator[FieldReader]:
         """Yield a reader of the header, which has `length` fields."""
         name = self.kind.name.lower()
         try:
-            yield Fields(name, self._head, "head", length)
+            yield FieldReader(name, self._head, "head", length)
         except CorruptFileError as error:
             raise CorruptMessageError(f"invalid {name} message: its {error.fault}") from error
         except ValueError as error:
             raise CorruptMessageError(f"invalid {name} message: {error}") from error
 
 
-def _verify(data: memoryview, checksum: int) -> None:
+def _verify_checksum(data: memoryview, checksum: int) -> None:
     if (found := xxhash.xxh3_64_intdigest(data)) != checksum:
         raise CorruptMessageError(
             f"a message of {len(data)} bytes has checksum {found:016x}, expected {checksum:016x}"
         )
 
 
-def _packed(kind: MessageKind, head: object) -> bytes:
+def _pack_head(kind: MessageKind, head: object) -> bytes:
     try:
         packed: bytes = msgpack.packb(head)
     except (OverflowError, ValueError, TypeError) as error:
@@ -291,7 +295,7 @@ def _packed(kind: MessageKind, head: object) -> bytes:
     return packed
 
 
-def _unpacked(packed: memoryview) -> object:
+def _unpack_head(packed: memoryview) -> object:
     try:
         head: object = msgpack.unpackb(packed, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
@@ -299,7 +303,7 @@ def _unpacked(packed: memoryview) -> object:
     return head
 
 
-def _prelude(view: memoryview) -> tuple[int, int]:
+def _parse_prelude(view: memoryview) -> tuple[int, int]:
     """Check the magic number and version, and return the head size and the kind."""
     if len(view) < _PRELUDE.size + _CHECKSUM.size:
         raise CorruptMessageError(f"a message is truncated: it has only {len(view)} bytes")

@@ -18,7 +18,7 @@ from trilith.ps.optimizers.spec import (
     Optimizer,
     Range,
     learning_rate_key,
-    packed,
+    pack_values,
 )
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class _AdaGradBase(Optimizer):
         # Pickles of earlier releases have no decay.
         _AdaGradBase.__init__(self, *values)
 
-    def per_example(self) -> Optimizer:
+    def for_per_example_updates(self) -> Optimizer:
         return replace(self, decay=self.decay / _EXAMPLES_PER_UPDATE)
 
 
@@ -126,8 +126,8 @@ class Adam(Optimizer):
     state_per_row: ClassVar[int] = 1
     is_elementwise: ClassVar[bool] = True
 
-    def hyper(self) -> F32:
-        return packed(
+    def hyperparameters(self) -> F32:
+        return pack_values(
             self.learning_rate,
             self.beta1,
             self.beta2,

@@ -27,7 +27,7 @@ def initial_state(optimizer: Optimizer, weights: F32) -> F32:
         np.int64(optimizer.kind),
         words,
         np.int64(width),
-        optimizer.hyper(),
+        optimizer.hyperparameters(),
         np.float32(0.0),
         np.uint64(0),
         np.uint64(0),

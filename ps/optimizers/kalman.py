@@ -12,7 +12,7 @@ from trilith.base.errors import SpecError
 from trilith.base.section import key, section
 from trilith.ps.kernels import optimize
 from trilith.ps.kernels.kalman import KALMAN_REDUNDANCY, KALMAN_WEIGHT
-from trilith.ps.optimizers.spec import FRACTION, PENALTY, RATE, Optimizer, packed
+from trilith.ps.optimizers.spec import FRACTION, PENALTY, RATE, Optimizer, pack_values
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -95,10 +95,10 @@ class Kalman(Optimizer):
     def state_width(self, width: int) -> int:
         return 2 if width == 1 else 3
 
-    def hyper(self) -> F32:
+    def hyperparameters(self) -> F32:
         """Return the hyperparameters in the order of the KALMAN_* indexes in ps.kernels.kalman."""
         pairs = max(self.fields * (self.fields - 1) / 2, 1.0)
-        return packed(
+        return pack_values(
             self.variance / self.fields,
             self.interaction / pairs,
             self.forgetting / self.fields,
@@ -113,7 +113,7 @@ class Kalman(Optimizer):
 
         The value is divided by the square root of the `redundancy` factor, which would otherwise inflate it.
         """
-        first, counted_twice = self.hyper()[[KALMAN_WEIGHT, KALMAN_REDUNDANCY]]
+        first, counted_twice = self.hyperparameters()[[KALMAN_WEIGHT, KALMAN_REDUNDANCY]]
         reported = 1 / np.maximum(state[:, 0], _SMALLEST_VARIANCE) - 1 / first
         evidence: F32 = np.maximum(reported, 0) / np.sqrt(counted_twice)
         return evidence

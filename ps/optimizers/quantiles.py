@@ -18,7 +18,7 @@ from trilith.ps.optimizers.kernels.quantiles import (
     merge_samples,
     write_samples,
 )
-from trilith.ps.optimizers.spec import SampleMerger, packed
+from trilith.ps.optimizers.spec import SampleMerger, pack_values
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
@@ -38,7 +38,7 @@ _PLACES = np.sort((_ALL_ROWS + 0.5) * (math.sqrt(5) - 1) / 2 % 1)
 
 @dataclass(frozen=True, slots=True)
 class QuantileSketch(SampleMerger):
-    """A pseudo-optimizer for the running quantiles of c columns. Its "gradients" come from samples_of().
+    """A pseudo-optimizer for the running quantiles of c columns. Its "gradients" come from sample_columns().
 
     The variable is float32[1 + c, ROW_WIDTH]: an unused row, then each column's count and its quantile at each
     of SCORES. The sketches are the optimizer state, row by row, so replicas do not receive them.
@@ -53,10 +53,10 @@ class QuantileSketch(SampleMerger):
     def state_width(self, width: int) -> int:
         return width * (SKETCH_WIDTH // ROW_WIDTH)
 
-    def hyper(self) -> F32:
-        return packed(self.horizon)
+    def hyperparameters(self) -> F32:
+        return pack_values(self.horizon)
 
-    def sample_rows(self, shape: tuple[int, ...]) -> int:
+    def sample_row_count(self, shape: tuple[int, ...]) -> int:
         return shape[0]
 
     def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
@@ -73,7 +73,7 @@ class QuantileSketch(SampleMerger):
         merge_samples(samples, quantiles, sketches, _SHARES, self.horizon, scratch)
 
 
-def samples_of(values: F32, columns: I64) -> F32:
+def sample_columns(values: F32, columns: I64) -> F32:
     """Return a sorted sample of some columns of a non-empty batch (float32[n, k]), as float32[1 + c, m].
 
     The first row holds the number of rows that each sampled row stands for.
@@ -87,7 +87,7 @@ def samples_of(values: F32, columns: I64) -> F32:
     return samples
 
 
-def with_own_quantiles(known: F32, samples: F32) -> F32:
+def fill_missing_quantiles(known: F32, samples: F32) -> F32:
     """Return running quantiles in which the columns without any have those of the samples."""
     if known[1:, 0].all():
         return known

@@ -46,7 +46,7 @@ def learning_rate_key(default: float) -> Any:
 class Optimizer:
     """An immutable, hashable description of an optimizer's hyperparameters and per-row state.
 
-    `kind` selects the update rule in ps.kernels.optimize. hyper()[0] is the learning rate (FTRL's alpha).
+    `kind` selects the update rule in ps.kernels.optimize. hyperparameters()[0] is the learning rate (FTRL's alpha).
     A subclass declares each job-file setting with key(), and passes its Range as `within`.
     """
 
@@ -70,9 +70,9 @@ class Optimizer:
         """Return the number of float32 state values for a row of `width` weights."""
         return self.state_per_weight * width + self.state_per_row
 
-    def hyper(self) -> F32:
+    def hyperparameters(self) -> F32:
         """Return the kernel's hyperparameters as a new float32[HYPER_WIDTH]: by default, the fields in order."""
-        return packed(*(getattr(self, field.name) for field in fields(self)))  # type: ignore[arg-type]
+        return pack_values(*(getattr(self, field.name) for field in fields(self)))  # type: ignore[arg-type]
 
     def evidence(self, state: F32) -> F32 | None:
         """Estimate the Fisher information of each row's first weight, or return None if that is unsupported.
@@ -93,7 +93,7 @@ class Optimizer:
         """Return a weight's prior variance, such that the logit of `fields` weights has variance 2."""
         return 2.0 / fields
 
-    def per_example(self) -> Optimizer:
+    def for_per_example_updates(self) -> Optimizer:
         """Return the equivalent optimizer for a dense variable that takes a step after every example."""
         return self
 
@@ -112,16 +112,16 @@ class SampleMerger(Optimizer, ABC):
     # The kernels of ps.kernels.optimize only initialize the variable.
     kind: ClassVar[int] = RUNNING_MEAN
 
-    def hyper(self) -> F32:
-        return packed()
+    def hyperparameters(self) -> F32:
+        return pack_values()
 
     @abstractmethod
-    def sample_rows(self, shape: tuple[int, ...]) -> int:
+    def sample_row_count(self, shape: tuple[int, ...]) -> int:
         """Return the number of rows of the samples for a variable of this shape."""
 
     def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
         """Raise ShapeError unless `samples` can be merged into a variable of this shape."""
-        rows = self.sample_rows(shape)
+        rows = self.sample_row_count(shape)
         if samples.ndim != 2 or len(samples) != rows or samples.dtype != np.float32:
             raise ShapeError(
                 f"the examples for dense variable {name!r} are {samples.dtype}{list(samples.shape)}, "
@@ -133,7 +133,7 @@ class SampleMerger(Optimizer, ABC):
         """Merge samples that have passed check() into a variable's weights and optimizer state, in place."""
 
 
-def packed(*values: float) -> F32:
+def pack_values(*values: float) -> F32:
     """Pad the values with zeros to a float32[HYPER_WIDTH] array."""
     hyper = np.zeros(HYPER_WIDTH, dtype=np.float32)
     hyper[: len(values)] = values

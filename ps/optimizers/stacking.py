@@ -75,7 +75,7 @@ _THINNING = 2
 
 @dataclass(frozen=True, slots=True)
 class StackedRegression(SampleMerger):
-    """A pseudo-optimizer that fits the regression. Its "gradients" are the examples from examples_of().
+    """A pseudo-optimizer that fits the regression. Its "gradients" are the examples from pack_examples().
 
     The result depends only on the sequence of examples, not on how they are cut into pushes. The variable is
     described in ps.optimizers.kernels.stacking. Replicas do not receive the optimizer state.
@@ -104,20 +104,20 @@ class StackedRegression(SampleMerger):
         terms = 1 + len(self.linear) + self.stumps
         return _HEAD + terms * (1 + terms) + (1 + INPUTS + self.inputs) * BUFFERED
 
-    def sample_rows(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
+    def sample_row_count(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
         return 1 + INPUTS + self.inputs
 
     def merge(self, weights: F32, state: F32, samples: F32) -> None:
         buffer = state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)
         while samples.shape[1]:
             filled, rounds = int(state[_FILLED]), int(state[_ROUNDS])
-            step = _step(state, is_eager=self.is_eager)
+            step = _examples_per_step(state, is_eager=self.is_eager)
             end = min(filled + samples.shape[1], (filled // step + 1) * step)
             buffer[:, filled:end], samples = samples[:, : end - filled], samples[:, end - filled :]
             state[_FILLED] = end % BUFFERED
             if end % step:
                 return
-            fit = _Fit(self, weights, state)
+            fit = _RegressionFit(self, weights, state)
             # The store of an earlier release may have buffered several first steps.
             begin = 0 if step == FIRST_STEP and not state[_MASS] else end - step
             fit.add(buffer, begin, end, step // _STEPS[0] | 1)
@@ -126,23 +126,23 @@ class StackedRegression(SampleMerger):
                 # The count cycles, because float32 cannot count forever.
                 state[_ROUNDS] = rounds + 1 if rounds + 1 < 2 * _RENEWAL else _RENEWAL
                 if rounds * _ADDED < self.stumps or (rounds + 1) % _RENEWAL == 0:
-                    fit.grow(buffer)
+                    fit.replace_weak_stumps(buffer)
 
 
 def examples_until_step(state: F32) -> int:
     """Return a number of further examples before which a regression with this state does not change."""
-    step = min(_step(state, is_eager=True), _STEPS[0])
+    step = min(_examples_per_step(state, is_eager=True), _STEPS[0])
     return step - int(state[_FILLED]) % step
 
 
-def _step(state: F32, *, is_eager: bool) -> int:
+def _examples_per_step(state: F32, *, is_eager: bool) -> int:
     """Return the number of examples in the current step."""
     if is_eager and not state[_ROUNDS] and state[_FILLED] < _STEPS[0]:
         return FIRST_STEP
     return _STEPS[min(int(state[_ROUNDS]), len(_STEPS) - 1)]
 
 
-def examples_of(values: F32, columns: I64, logits: F32, labels: F32, weights: F32 | None) -> F32:
+def pack_examples(values: F32, columns: I64, logits: F32, labels: F32, weights: F32 | None) -> F32:
     """Return a non-empty batch as float32[3 + k, n]. Its inputs are the k `columns` of `values` (float32[n, any])."""
     samples = np.empty((1 + INPUTS + len(columns), len(values)), np.float32)
     write_samples(np.ascontiguousarray(values), np.arange(len(values)), columns, samples[_LOGIT:])
@@ -160,7 +160,7 @@ def add_terms(values: F32, columns: I64, terms: F32, logits: F32) -> None:
     add_terms_in_blocks(values, columns, terms, logits, scratch)
 
 
-class _Fit:
+class _RegressionFit:
     """A view of a variable and its state. Its terms are the logit, the linear inputs and the stumps."""
 
     def __init__(self, spec: StackedRegression, weights: F32, state: F32) -> None:
@@ -171,29 +171,31 @@ class _Fit:
         self._rows = np.append(self._linear, np.arange(INPUTS + spec.inputs, len(weights)))
         self._slopes = [0, *(1 + spec.linear.index(at) for at in spec.slopes)]
         n = len(self._rows)
-        self._with_target = state[_HEAD : _HEAD + n]
+        self._target_moments = state[_HEAD : _HEAD + n]
         self._moments = state[_HEAD + n : _HEAD + n * (1 + n)].reshape(n, n)
 
-    def _centered(self, buffer: F32, begin: int, end: int) -> tuple[F32, F32]:
+    def _centered_terms(self, buffer: F32, begin: int, end: int) -> tuple[F32, F32]:
         """Return the centered terms of some examples (float32[terms, n]), and the corrections of their logits."""
         x = np.empty((len(self._rows), end - begin), np.float32)
         write_centered(buffer, begin, self._rows, self._variable, x)
         return x, self._variable[INTERCEPT, WEIGHT] + self._variable[self._rows, WEIGHT] @ x
 
     @property
-    def _noise(self) -> float:
+    def _noise_variance(self) -> float:
         return 1.0 if self._link == "logit" else max(self._variable.item(_NOISE), _LEAST_NOISE)
 
     def add(self, buffer: F32, begin: int, end: int, stride: int) -> None:
         """Linearize the examples' loss at the current weights, and add it to the sums."""
         samples = buffer[:, begin:end]
-        x, corrections = self._centered(buffer, begin, end)
+        x, corrections = self._centered_terms(buffer, begin, end)
         errors, curvatures, noise = _derivatives(samples, samples[_LOGIT] + corrections, self._link)
         if self._link != "logit" and self._state[_MASS]:
             # A step counts less if most of its errors are large, as after a change of scale. A rare large label
             # must not have this effect, or the mean would be too low.
             typical = 2 * np.median(errors**2 / np.maximum(curvatures, 1e-30)).item()
-            trust = np.float32(max(self._noise / max(typical, self._noise), _LEAST_TRUST))
+            trust = np.float32(
+                max(self._noise_variance / max(typical, self._noise_variance), _LEAST_TRUST)
+            )
             errors, curvatures = trust * errors, trust * curvatures
         # A sample of the curvatures is enough. They only scale the steps, and all errors still count.
         # It holds every large one, because the error of a rare label would overshoot without its curvature.
@@ -212,8 +214,8 @@ class _Fit:
         moved = some @ (curvatures / total)
         targets[chosen] += curvatures * corrections[chosen]
         target += targets.sum()
-        self._with_target *= kept
-        self._with_target += x @ targets - target * moved
+        self._target_moments *= kept
+        self._target_moments += x @ targets - target * moved
         some -= moved[:, None]
         some *= np.sqrt(curvatures)
         self._moments *= kept
@@ -237,26 +239,26 @@ class _Fit:
         if self._is_eager:
             # A heavy-tailed prior: a term that has proved strong is shrunk less, as in one step of EM.
             prior[1:] /= 1 + prior[1:] * self._variable[rows[1:], WEIGHT] ** 2
-        matrix[np.diag_indices_from(matrix)] += prior * self._noise
-        self._variable[rows, WEIGHT] = np.linalg.solve(matrix, self._with_target[:used])
-        mass += _OF_INTERCEPT * self._noise
+        matrix[np.diag_indices_from(matrix)] += prior * self._noise_variance
+        self._variable[rows, WEIGHT] = np.linalg.solve(matrix, self._target_moments[:used])
+        mass += _OF_INTERCEPT * self._noise_variance
         self._variable[INTERCEPT, WEIGHT] = self._state[_TARGET] / mass
 
-    def grow(self, samples: F32) -> None:
+    def replace_weak_stumps(self, samples: F32) -> None:
         """Replace the least useful stumps with those that fit the examples' remaining errors best."""
         linear, logits = (
             len(self._linear),
-            samples[_LOGIT] + self._centered(samples, 0, BUFFERED)[1],
+            samples[_LOGIT] + self._centered_terms(samples, 0, BUFFERED)[1],
         )
-        noise = np.float32(self._noise)
+        noise = np.float32(self._noise_variance)
         use = self._stumps[:, WEIGHT] ** 2 * (self._moments.diagonal()[linear:] + _OF_STUMP * noise)
         weakest = np.argsort(use, kind="stable")[:_ADDED]
         errors, curvatures, _ = _derivatives(samples, logits, self._link)
-        stumps = _boosted(samples, errors / noise, curvatures / noise)
+        stumps = _boost_stumps(samples, errors / noise, curvatures / noise)
         for at, (row, threshold, mean) in zip(weakest, stumps, strict=False):
             self._stumps[at] = 0, mean, INPUTS + row, threshold
             term = linear + at
-            self._with_target[term] = self._moments[term] = self._moments[:, term] = 0
+            self._target_moments[term] = self._moments[term] = self._moments[:, term] = 0
         self.solve()
 
 
@@ -286,7 +288,7 @@ def _derivatives(samples: F32, logits: F32, link: Link) -> tuple[F32, F32, float
     )
 
 
-def _boosted(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[int, float, float]]:
+def _boost_stumps(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[int, float, float]]:
     """Yield stumps by gradient boosting, each as its input, its threshold and the share of values above it."""
     values, n = samples[1 + INPUTS :], samples.shape[1]
     thresholds = np.sort(values[:, ::_THINNING], axis=1)
@@ -296,17 +298,17 @@ def _boosted(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[int, 
     write_bins(values, thresholds, bins)
     by_example = bins.T.copy()
 
-    def sides(terms: F32) -> tuple[F32, F32]:
+    def sums_below_and_above(terms: F32) -> tuple[F32, F32]:
         """Return the sums of `terms` below and above every threshold."""
         sums = np.zeros((len(values), _BINS + 1), np.float32)
         add_to_bins(by_example, terms, sums)
         running = sums[:, :_BINS].cumsum(axis=1)
         return running[:, :-1], running[:, -1:] - running[:, :-1]
 
-    is_allowed = np.minimum(*sides(np.ones(n, np.float32))) >= _LEAST_SIDE
-    lower, upper = (mass + _PENALTY for mass in sides(curvatures))
+    is_allowed = np.minimum(*sums_below_and_above(np.ones(n, np.float32))) >= _LEAST_SIDE
+    lower, upper = (mass + _PENALTY for mass in sums_below_and_above(curvatures))
     while True:
-        below, above = sides(errors)
+        below, above = sums_below_and_above(errors)
         whole = (below + above) ** 2 / (lower + upper - _PENALTY)
         gains = np.where(is_allowed, below**2 / lower + above**2 / upper - whole, 0)
         row, cut = best = divmod(int(gains.argmax()), _BINS - 1)

@@ -15,14 +15,14 @@ import numpy as np
 
 from trilith.ps.admission import AdmitAll
 from trilith.ps.dense.store import DenseStore
-from trilith.ps.kernels.example_rows import RUN, room_for_rows
+from trilith.ps.kernels.example_rows import RUN, row_scratch_length
 from trilith.ps.messages import Push
-from trilith.ps.shard.buckets import bucket_of, even_shard_map
-from trilith.ps.shard.example_push import learn_checked
+from trilith.ps.shard.buckets import even_shard_map, fid_buckets
+from trilith.ps.shard.example_push import train_on_examples
 from trilith.ps.shard.handle import LendingShard
 from trilith.ps.state.kernels.placed import place_rows
 from trilith.ps.table.arrays import as_fids
-from trilith.ps.table.examples import Placed, for_lookups, learn_filtered
+from trilith.ps.table.examples import PlacedRows, lookup_buffers, train_kalman
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 _WORD_BYTES = 4
 
 
-def can_join(client: RoutingClient, specs: Sequence[ShardSpec]) -> bool:
+def can_train_jointly(client: RoutingClient, specs: Sequence[ShardSpec]) -> bool:
     """Return whether all shards are in this process, and their embedding tables neither reject nor evict IDs."""
-    tables = [table for spec in specs for table in spec.tables if not table.is_state]
+    tables = [table for spec in specs for table in spec.tables if not table.is_state_table]
     return (
         all(isinstance(shard, LendingShard) for shard in client.shards)
         and all(isinstance(slot.admission, AdmitAll) for table in tables for slot in table.slots)
@@ -48,8 +48,8 @@ def can_join(client: RoutingClient, specs: Sequence[ShardSpec]) -> bool:
     )
 
 
-def learn_jointly(client: RoutingClient, examples: ExamplePush) -> F32 | None:
-    """Train as Shard.learn_examples() does, under the locks of all shards. Call can_join() first.
+def train_jointly(client: RoutingClient, examples: ExamplePush) -> F32 | None:
+    """Train as Shard.train_examples() does, under the locks of all shards. Call can_train_jointly() first.
 
     Returns None, and changes nothing, if a shard already has the batch or may have no room for it.
     """
@@ -59,15 +59,15 @@ def learn_jointly(client: RoutingClient, examples: ExamplePush) -> F32 | None:
     statistics = {key: grad for part in parts for key, grad in part.dense.items()}
     size = examples.fids.size
     with ExitStack() as locks:
-        shards = [locks.enter_context(cast("LendingShard", at).lent()) for at in client.shards]
+        shards = [locks.enter_context(cast("LendingShard", at).borrow()) for at in client.shards]
         work = list(zip(shards, parts, strict=True))
-        if not all(shard.can_take(part, examples.table, size) for shard, part in work):
+        if not all(shard.can_accept_push(part, examples.table, size) for shard, part in work):
             return None
         dense = DenseStore((), 0)
         for shard in shards:
-            dense.include(shard.dense)
+            dense.share_variables_of(shard.dense)
             shard.budget.before_push()
-        predictions = learn_checked(
+        predictions = train_on_examples(
             _JointTable(examples.table, shards, parts),
             dense,
             replace(examples, statistics=statistics),
@@ -94,13 +94,13 @@ class _JointTable:
         self._times_s = [shard.now_s(parts[0].event_ts_us) for shard in shards]
         self.spec = self._tables[0].spec
 
-    def learn_examples(
+    def train_examples(
         self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int
     ) -> F32:
         addresses = [table.rows.arrays.words.ctypes.data for table in self._tables]
         lowest = self._tables[addresses.index(min(addresses))].rows
         fids, places = as_fids(examples.fids), np.empty(examples.fids.size, np.int64)
-        buckets, owned = bucket_of(fids), _owned_buckets(len(addresses))
+        buckets, owned = fid_buckets(fids), _owned_buckets(len(addresses))
         scratch = np.empty(RUN, np.uint64), np.empty(RUN + 2, np.int64)
         for number, table in enumerate(self._tables):
             table.advance_clock(self._times_s[number])
@@ -114,12 +114,12 @@ class _JointTable:
                 owned[number],
                 rows.epoch,
             )
-            removed = rows.room_for_removals(rows.most_removals(fids.size))
-            lookups = for_lookups(rows, room_for_rows(RUN))
+            removed = rows.reserve_removals(rows.max_removals(fids.size))
+            lookups = lookup_buffers(rows, row_scratch_length(RUN))
             place_rows(*given, removed, *lookups, *scratch, shift, places)
         # Kernels do not check indexes, so offsets from the lowest table reach the rows of all tables.
-        placed = Placed(lowest.arrays.words, lowest.layout._replace(stride=1), places)
-        return learn_filtered(
+        placed = PlacedRows(lowest.arrays.words, lowest.layout._replace(stride=1), places)
+        return train_kalman(
             lowest, examples, variable, beside, now_s=now_s, salt=salt, placed=placed
         )
 

@@ -19,18 +19,18 @@ from trilith.ps.kernels.layout import RowLayout
 from trilith.ps.kernels.losses import POISSON, SQUARED, WEIGHTED_LOGISTIC
 from trilith.ps.messages import WITH_STATE, Push, RowGradients
 from trilith.ps.optimizers import GAINS
-from trilith.ps.shard.example_push import learn_checked
+from trilith.ps.shard.example_push import train_on_examples
 from trilith.ps.state.kernels.placed import copy_rows, step_rows
 from trilith.ps.table import Table
 from trilith.ps.table.arrays import as_fids
-from trilith.ps.table.examples import Placed, learn_filtered
+from trilith.ps.table.examples import PlacedRows, train_kalman
 from trilith.ps.table.table import KEY_WORDS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, I64, U32, U64
-    from trilith.ps.messages import ExamplePush, Pulled
+    from trilith.ps.messages import ExamplePush, PulledWeights
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.table.examples import KalmanState, Lent
 
@@ -58,9 +58,9 @@ class WorkingCopy:
             last_seen_at=at.last_seen_at - KEY_WORDS,
         )
         self._rows: F32 = np.empty((0, self._layout.stride), np.float32)
-        self._places: I64 = np.empty(0, np.int64)
+        self._row_indexes: I64 = np.empty(0, np.int64)
 
-    def rows_of(self, fids: U64, pulled: F32) -> F32:
+    def unpack_pulled(self, fids: U64, pulled: F32) -> F32:
         """Return the weights and state in a result of Table.pull_with_state(). Missing rows get initial values.
 
         The shards decide on admission and eviction when they get the trained rows.
@@ -76,7 +76,7 @@ class WorkingCopy:
         return rows
 
     def train(
-        self, examples: ExamplePush, fids: U64, counts: U32, places: I64, given: Pulled
+        self, examples: ExamplePush, fids: U64, counts: U32, places: I64, given: PulledWeights
     ) -> tuple[F32, Push]:
         """Train a copy of the pulled rows, and return the predictions and the push.
 
@@ -86,22 +86,22 @@ class WorkingCopy:
         """
         width, dense = self.spec.width, given.dense
         self._empty.advance_clock(examples.event_ts_us // 1_000_000)
-        rows = self.rows_of(fids, given.rows[examples.table + WITH_STATE])
-        self._rows, self._places = rows, places
+        rows = self.unpack_pulled(fids, given.rows[examples.table + WITH_STATE])
+        self._rows, self._row_indexes = rows, places
         names = [name for name in (examples.dense, GAINS, examples.known) if name in dense]
         pulled = {name: dense.get(name + WITH_STATE, dense[name]).ravel() for name in names}
         for name, words in pulled.items():
-            self._dense.words(name)[:] = words
+            self._dense.storage_view(name)[:] = words
         before = rows.copy() if examples.origin else None
         core = replace(examples, statistics={}, observed=None)
-        predictions = learn_checked(self, self._dense, core, now_s=0, salt=0, version=0)
+        predictions = train_on_examples(self, self._dense, core, now_s=0, salt=0, version=0)
         retentions = np.zeros(len(fids), np.float32)
-        trained = {name: self._dense.words(name) for name in names}
+        trained = {name: self._dense.storage_view(name) for name in names}
         kept = {name: np.zeros_like(words) for name, words in trained.items()}
         if before is not None and len(predictions):
             # All fields correct the same error, so it shrinks as if this row had the sum of their gains.
             gains, variances = 1 + trained[GAINS][2::2], before[:, width::2].T
-            rate = _MARGIN * gains.sum() * _curvature(examples, predictions, trained)
+            rate = _MARGIN * gains.sum() * _mean_curvature(examples, predictions, trained)
             surviving = 1 / (1 + rate * counts * variances[0])
             # A retention of at most trained / pulled keeps variances and gains positive.
             ratios = np.divide(rows[:, width::2].T, variances, order="C")
@@ -120,11 +120,11 @@ class WorkingCopy:
         changes = {examples.table + WITH_STATE: RowGradients(fids, rows, counts, retentions)}
         return predictions, Push(*head, changes, updates, examples.origin, examples.state)
 
-    def learn_examples(
+    def train_examples(
         self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int
     ) -> F32:
-        placed = Placed(self._rows.reshape(-1), self._layout, self._places)
-        return learn_filtered(
+        placed = PlacedRows(self._rows.reshape(-1), self._layout, self._row_indexes)
+        return train_kalman(
             self._empty, examples, variable, beside, now_s=now_s, salt=salt, placed=placed
         )
 
@@ -136,8 +136,8 @@ class WorkingCopy:
         step_rows(*given, fids, grads, for_kernel(gradients.counts))
 
 
-def _curvature(examples: ExamplePush, predictions: F32, dense: Mapping[str, F32]) -> float:
-    """Estimate the mean curvature of the loss, on the scale of ps.kernels.losses.slope_of()."""
+def _mean_curvature(examples: ExamplePush, predictions: F32, dense: Mapping[str, F32]) -> float:
+    """Estimate the mean curvature of the loss, on the scale of ps.kernels.losses.loss_derivatives()."""
     weight = 1.0 if examples.importance is None else float(examples.importance.mean())
     if examples.loss == SQUARED:
         return weight / 4

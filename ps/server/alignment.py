@@ -10,7 +10,7 @@ from trilith.ps.shard.alignment import Aligner
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
-    from trilith.ps.shard.alignment import Report, Trained, Window
+    from trilith.ps.shard.alignment import Report, TrainedProgress, Window
 
 
 class SharedAligner:
@@ -21,7 +21,7 @@ class SharedAligner:
         self._changed = threading.Condition()
 
     def report(
-        self, report: Report, wait_s: float, clock: Clock, trained: Trained
+        self, report: Report, wait_s: float, clock: Clock, trained: TrainedProgress
     ) -> Window | None:
         """Record a worker's progress. Return the event-time range it may train on next, None on timeout."""
         aligner, deadline_s = self._aligner, clock.monotonic_s() + wait_s
@@ -37,7 +37,7 @@ class SharedAligner:
                 if not self._changed.wait(deadline_s - now_s):
                     return None
 
-    def state(self) -> tuple[float, int]:
+    def skew_stats(self) -> tuple[float, int]:
         """Return how many seconds apart the workers are in event time, and the number of late batches."""
         with self._changed:
             return self._aligner.spread_s, self._aligner.batches_behind

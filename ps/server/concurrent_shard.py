@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
+    from trilith.ps.messages import ExamplePush, PulledWeights, Push, PushReceipt
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.shard.shard import Shard
     from trilith.ps.shard.weights import ShardWeights
@@ -95,7 +95,7 @@ class ConcurrentShard:
         self.spec = shard.spec
         self.shards = shards
         self.log = BlockLog(limits.log_bytes, limits.log_blocks)
-        begin = SealedBlock(shard.current_header(), _rows(shard))
+        begin = SealedBlock(shard.current_header(), _row_counts(shard))
         self.uncommitted = UncommittedBlocks(begin, limits.unsaved_bytes, limits.unsaved_blocks)
         self.saving = threading.Lock()
         self._where = where
@@ -106,7 +106,7 @@ class ConcurrentShard:
         self._lock = TwoStageLock()
         # While a push trains its output stages: the earlier weights of their variables, for pulls.
         self._outputs: dict[str, F32] = {}
-        self._sealing = threading.Lock()
+        self._seal_lock = threading.Lock()
         self._is_leading = False
         self._aligner = SharedAligner()
         # A shard that has led may hold updates since its last block that no other copy has.
@@ -115,10 +115,10 @@ class ConcurrentShard:
         self._requested_epoch = 0
         # The row counts of the last epoch that was cut, and its block until it is published.
         self._cut_rows: dict[str, int] = {}
-        self._gathered: Block | None = None
+        self._unpublished_block: Block | None = None
         # The cursors at which a reader may wait for the first block.
-        self._before_log = {begin.block.cursor}
-        self._poll = _poll(shard, self._aligner)
+        self._initial_cursors = {begin.block.cursor}
+        self._poll = _read_status(shard, self._aligner)
         floats = max((table.width + table.state_width for table in self.spec.tables), default=0)
         self._first_turn_rows = _FIRST_TURN_BYTES // (_ROW_BYTES + _FLOAT_BYTES * floats)
 
@@ -128,12 +128,12 @@ class ConcurrentShard:
         return self._shard.cursor.generation
 
     @property
-    def is_leading(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this process is the shard's leader, which serves pulls and pushes."""
         return self._is_leading
 
     @property
-    def has_led(self) -> bool:
+    def was_leader(self) -> bool:
         """Whether this copy has ever been the leader, in which case it may hold unpublished updates."""
         return self._has_led
 
@@ -145,15 +145,15 @@ class ConcurrentShard:
         """Return the current status, or the previous one if the shard is busy."""
         if self._lock.first.acquire(_POLL_S):
             try:
-                self._poll = _poll(self._shard, self._aligner)
+                self._poll = _read_status(self._shard, self._aligner)
             finally:
                 self._lock.first.release()
         return self._poll
 
-    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
+    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> PulledWeights:
         """Read weights for a worker. Raises NotLeadingError if this process is not the shard's leader."""
         with self._lock.first:
-            self._must_lead("a pull")
+            self._require_leader("a pull")
             outputs, pulled = self._outputs, self._shard.begin_pull(fids, dense=dense).result()
         if not (dense and outputs):
             return pulled
@@ -163,10 +163,10 @@ class ConcurrentShard:
     def push(self, push: Push) -> PushReceipt:
         """Apply a worker's gradients. Raises NotLeadingError if this process is not the shard's leader."""
         with self._lock:
-            self._must_lead("a push")
+            self._require_leader("a push")
             return self._shard.push(push)
 
-    def learn_examples(self, examples: ExamplePush) -> F32 | None:
+    def train_examples(self, examples: ExamplePush) -> F32 | None:
         """Train one example at a time. Raises NotLeadingError if this process is not the shard's leader.
 
         Other workers may pull and train rows while this push trains its OutputStages (ADR 0136).
@@ -176,37 +176,37 @@ class ConcurrentShard:
             key.removesuffix(WITH_STATE) in stages.variables for key in examples.statistics
         ):
             with self._lock:
-                self._must_lead("per-example training")
-                return self._shard.learn_examples(examples)
+                self._require_leader("per-example training")
+                return self._shard.train_examples(examples)
         with ExitStack() as second_stage:
             with self._lock.first:
-                self._must_lead("per-example training")
-                predictions = self._shard.learn_examples(replace(examples, observed=None))
+                self._require_leader("per-example training")
+                predictions = self._shard.train_examples(replace(examples, observed=None))
                 if predictions is None:
                     return None
                 second_stage.enter_context(self._lock.second)
-                self._outputs = dense.values(stages.variables)
+                self._outputs = dense.copy_weights(stages.variables)
                 second_stage.callback(setattr, self, "_outputs", {})
             dense.apply(stages(predictions, dense))
         return predictions
 
     @contextmanager
-    def lent(self) -> Iterator[Shard]:
+    def borrow(self) -> Iterator[Shard]:
         """Hold the lock while the caller trains the shard. Raises NotLeadingError unless this is the leader."""
         with self._lock:
-            self._must_lead("per-example training")
+            self._require_leader("per-example training")
             yield self._shard
 
-    def weights(self, most_rows: int) -> ShardWeights | None:
+    def copy_weights(self, most_rows: int) -> ShardWeights | None:
         """Copy the weights, blocking other calls. Raises NotLeadingError if not the shard's leader."""
         with self._lock:
-            self._must_lead("a copy of its weights")
-            return self._shard.weights(most_rows)
+            self._require_leader("a copy of its weights")
+            return self._shard.copy_weights(most_rows)
 
     def positions(self) -> Positions:
         """Return the applied stream offsets. Raises NotLeadingError if this is not the shard's leader."""
         with self._lock:
-            self._must_lead("its positions")
+            self._require_leader("its positions")
             return self._shard.positions()
 
     def align(self, report: Report, wait_s: float, clock: Clock) -> Window | None:
@@ -216,7 +216,7 @@ class ConcurrentShard:
     def fence(self, owners: Mapping[str, int]) -> None:
         """Reject future pushes from replaced workers. Raises NotLeadingError unless this copy is the leader."""
         with self._lock:
-            self._must_lead("a fence")
+            self._require_leader("a fence")
             self._shard.fence(owners)
 
     def base(self, clock: Clock) -> Iterator[Block]:
@@ -228,20 +228,22 @@ class ConcurrentShard:
         """
         with self._lock:
             # After a promotion, the shard's own cursor is one that no reader can have yet.
-            shard, generation, at = self._shard, self.generation, self.uncommitted.end
-            first = first_piece(self.spec.model, self.number, names := _rows(shard))
+            shard, generation, at = self._shard, self.generation, self.uncommitted.newest_cursor
+            first = first_piece(self.spec.model, self.number, names := _row_counts(shard))
         yield first
         rows = ({name: piece} for name in names for piece in shard.table(name).export_pieces())
         while True:
-            with self._sealing:
-                self._finish()
+            with self._seal_lock:
+                self._finish_seal()
                 with self._lock:
                     if self.generation != generation:
                         raise NotLeadingError(self._where, "a base snapshot", "its leader changed")
-                    missed = [] if at == self.uncommitted.end else self.log.read(at, _ALL_ROWS)
-                    at, tables = self.uncommitted.end, next(rows, None)
+                    missed = (
+                        [] if at == self.uncommitted.newest_cursor else self.log.read(at, _ALL_ROWS)
+                    )
+                    at, tables = self.uncommitted.newest_cursor, next(rows, None)
                     if tables is None:
-                        head = shard.base_header(clock.now_us())
+                        head = shard.snapshot_header(clock.now_us())
             yield from (rows_piece(first, block.tables) for block in missed)
             if tables is None:
                 break
@@ -257,9 +259,9 @@ class ConcurrentShard:
         Raises BlockGapError or ForeignBlockError if the reader must reload a full snapshot. A reader that is
         ahead of a restored shard waits for the next sync epoch instead.
         """
-        at = self.uncommitted.end
+        at = self.uncommitted.newest_cursor
         is_ahead = after.generation == at.generation and after.epoch > at.epoch
-        if self.log.size_bytes == 0 and after not in self._before_log and not is_ahead:
+        if self.log.size_bytes == 0 and after not in self._initial_cursors and not is_ahead:
             raise ForeignBlockError(
                 f"shard {self.number} is at version {at.epoch} (leader generation {at.generation}) and "
                 f"has no updates for a reader at version {after.epoch} (leader generation "
@@ -278,28 +280,28 @@ class ConcurrentShard:
 
         Otherwise training would wait for the page faults if a model version is larger than the last ones.
         """
-        with self._sealing:
+        with self._seal_lock:
             if not self._shard.is_sealing:
                 for table in self.spec.tables:
                     self._shard.table(table.name).prepare_seal()
 
-    def cut(self, epoch: int | None, sealed_us: int, gather_rows: int = 0) -> None:
+    def close_epoch(self, epoch: int | None, sealed_us: int, gather_rows: int = 0) -> None:
         """End the current model version, numbering it `epoch` (None: the next number). seal() publishes it.
 
         gather_rows: How many changed rows to copy before releasing the lock. Raises NotLeadingError.
         """
-        with self._sealing:
-            self._finish()
+        with self._seal_lock:
+            self._finish_seal()
             with self._lock:
-                self._must_lead("sealing an epoch")
+                self._require_leader("sealing an epoch")
                 if epoch is not None and epoch <= self._requested_epoch:
                     return
-                self._cut_rows = _rows(self._shard)
+                self._cut_rows = _row_counts(self._shard)
                 number = max(epoch or 0, self._shard.cursor.epoch + 1)
                 self._shard.begin_seal(sealed_us, number)  # 1
                 self._requested_epoch = epoch or self._requested_epoch
                 if gather_rows:
-                    self._gathered = self._shard.gather(gather_rows)
+                    self._unpublished_block = self._shard.gather(gather_rows)
 
     def seal(self, epoch: int | None, sealed_us: int) -> Cursor:
         """Publish the shard's changes since the last call as a new version, and return the newest version.
@@ -314,38 +316,38 @@ class ConcurrentShard:
         Raises NotLeadingError or NonFiniteWeightsError.
         """
         self.prepare_seal()
-        self.cut(epoch, sealed_us, self._first_turn_rows)
-        with self._sealing:
-            self._finish()
+        self.close_epoch(epoch, sealed_us, self._first_turn_rows)
+        with self._seal_lock:
+            self._finish_seal()
         # Allocate for a typical next version now, so that the allocation does not delay that version.
         self.prepare_seal()
         self.merge_unsaved()
-        return self.uncommitted.end
+        return self.uncommitted.newest_cursor
 
-    def follow(self, block: Block, still: Callable[[], bool]) -> bool:
+    def apply_leader_block(self, block: Block, still: Callable[[], bool]) -> bool:
         """Apply an update from the shard's leader. Return False for a duplicate or if `still()` is False."""
         with self._lock:
             if not still() or not self._shard.apply(block):
                 return False
-            self._hand_on(block, _rows(self._shard))
+            self._publish_block(block, _row_counts(self._shard))
         return True
 
     def lead(self, generation: int, epoch: int) -> None:
         """Make this process the shard's leader, with `generation` as its fencing token. Raises SpecError."""
-        with self._sealing:
-            self._finish()
+        with self._seal_lock:
+            self._finish_seal()
             with self._lock:
                 at = self._shard.cursor
                 self._requested_epoch = epoch
                 if self._is_leading and at.generation == generation:
                     return
-                self._must_rise_to(generation)
+                self._require_newer_generation(generation)
                 # Follow the readers' cursor. After an earlier promotion with no sealed epoch, the shard's own
                 # cursor is one that no reader can have.
-                after = self.uncommitted.end
+                after = self.uncommitted.newest_cursor
                 self._shard.promote(generation, epoch=max(epoch, at.epoch), follows=after)
-                self.uncommitted.bridge(after)
-                self._before_log.add(after)
+                self.uncommitted.fill_gap(after)
+                self._initial_cursors.add(after)
                 self._aligner = SharedAligner()
                 self._is_leading = self._has_led = True
 
@@ -359,27 +361,27 @@ class ConcurrentShard:
         self._is_leading = False
         self.log.close()
 
-    def state_at(self, positions: Positions) -> object:
+    def change_token_at(self, positions: Positions) -> object:
         """Return a value that changes with the rows. Raises SpecError unless at the offsets `positions`."""
         with self._lock:
-            self._check_at(positions)
-            return _state(self._shard)
+            self._check_positions(positions)
+            return _state_fingerprint(self._shard)
 
     def roll_back(
         self, earlier: Shard, write: Callable[[], None], generation: int, epoch: int, state: object
     ) -> None:
         """Return to the state `earlier`, whose rows `write` copies, and publish it as the next update.
 
-        Raises SpecError, and changes nothing, unless the shard is still at `state` (see state_at()) and
+        Raises SpecError, and changes nothing, unless the shard is still at `state` (see change_token_at()) and
         `generation` is higher than its current fencing token.
         """
-        with self._sealing:
-            self._finish()
+        with self._seal_lock:
+            self._finish_seal()
             with self._lock:
                 shard = self._shard
-                if _state(shard) != state:
+                if _state_fingerprint(shard) != state:
                     raise SpecError(f"{self._where} changed during the rollback; try again")
-                self._must_rise_to(generation)
+                self._require_newer_generation(generation)
                 # After an error below, this copy neither publishes nor can be elected.
                 self._is_leading, self._has_led = False, True
                 shard.fence({_ROLLBACK: generation})
@@ -387,7 +389,7 @@ class ConcurrentShard:
                 write()
                 self._requested_epoch = epoch
                 epoch = max(epoch, shard.cursor.epoch)
-                shard.promote(generation, epoch=epoch, follows=self.uncommitted.end)
+                shard.promote(generation, epoch=epoch, follows=self.uncommitted.newest_cursor)
                 self._aligner = SharedAligner()
                 self._is_leading = self._has_led = True
 
@@ -395,20 +397,22 @@ class ConcurrentShard:
         self, old: Positions, new: Positions, generation: int, epoch: int
     ) -> None:
         """Replace the stream offsets and forget their owners, with the guarantees of roll_back()."""
-        with self._sealing:
-            self._finish()
+        with self._seal_lock:
+            self._finish_seal()
             with self._lock:
-                self._must_lead("replacing offsets")
-                self._check_at(old)
-                self._must_rise_to(generation)
+                self._require_leader("replacing offsets")
+                self._check_positions(old)
+                self._require_newer_generation(generation)
                 head = self._shard.current_header()
-                self._shard.adopt(replace(head, positions=new, owners={_ROLLBACK: generation}))
+                self._shard.finish_restore(
+                    replace(head, positions=new, owners={_ROLLBACK: generation})
+                )
                 self._shard.promote(
-                    generation, epoch=max(epoch, head.epoch), follows=self.uncommitted.end
+                    generation, epoch=max(epoch, head.epoch), follows=self.uncommitted.newest_cursor
                 )
                 self._requested_epoch, self._aligner = epoch, SharedAligner()
 
-    def look(self, at: Callable[[Shard], T]) -> T:
+    def read_locked(self, at: Callable[[Shard], T]) -> T:
         """Call a read-only function on the shard under the lock, and return its result."""
         with self._lock:
             return at(self._shard)
@@ -416,43 +420,45 @@ class ConcurrentShard:
     def expire(self, *, dry_run: bool = False) -> dict[str, int]:
         """Remove expired rows, or only count them with dry_run. Return the counts by table (leader only)."""
         with self._lock:
-            self._must_lead("expiry")
+            self._require_leader("expiry")
             now_s = self._shard.stats().event_ts_us // 1_000_000
             if dry_run:
-                return self._shard.count_overdue(now_s)
+                return self._shard.count_expired(now_s)
             return self._shard.expire(now_s, _ALL_ROWS)
 
     def merge_unsaved(self) -> None:
         """Merge the updates that await a checkpoint, if they exceed their size or count limit."""
-        if self.uncommitted.crowded():
+        if self.uncommitted.needs_merge():
             self.uncommitted.merge()
 
-    def _finish(self) -> None:
+    def _finish_seal(self) -> None:
         """Finish copying and publishing the changes of the model version that has just ended, if any."""
         while True:
             with self._lock.first:
-                if self._gathered is None and not self._shard.is_sealing:
+                if self._unpublished_block is None and not self._shard.is_sealing:
                     return
                 # The shard returns each block only once, so keep it until it is published.
-                self._gathered = self._gathered or self._shard.gather(_GATHER_ROWS)  # 2
-            if self._gathered is not None:
+                self._unpublished_block = self._unpublished_block or self._shard.gather(
+                    _GATHER_ROWS
+                )  # 2
+            if self._unpublished_block is not None:
                 # A diverged version stays here, and so blocks all later ones.
-                check_weights(self.spec, self._gathered)
+                check_weights(self.spec, self._unpublished_block)
                 with self._lock.first:
-                    self._hand_on(self._gathered, self._cut_rows)
-                    self._gathered = None
+                    self._publish_block(self._unpublished_block, self._cut_rows)
+                    self._unpublished_block = None
                     return
             self._on_gathered()
 
-    def _hand_on(self, block: Block, rows: dict[str, int]) -> None:
-        if self.uncommitted.end != block.cursor:
+    def _publish_block(self, block: Block, rows: dict[str, int]) -> None:
+        if self.uncommitted.newest_cursor != block.cursor:
             self.uncommitted.add(block, rows)  # 3
         if not self._limits.has_store:
-            self.uncommitted.forget(block.cursor)
+            self.uncommitted.drop_through(block.cursor)
         if self._limits.has_readers:
             self.log.append(block)  # 4
 
-    def _check_at(self, positions: Positions) -> None:
+    def _check_positions(self, positions: Positions) -> None:
         found = self._shard.positions()
         if found != dict(positions):
             raise SpecError(
@@ -461,7 +467,7 @@ class ConcurrentShard:
                 "before rolling back"
             )
 
-    def _must_rise_to(self, generation: int) -> None:
+    def _require_newer_generation(self, generation: int) -> None:
         at = self._shard.cursor.generation
         if at >= generation:
             raise SpecError(
@@ -469,7 +475,7 @@ class ConcurrentShard:
                 f"has already seen the fencing token {at}; use a higher generation"
             )
 
-    def _must_lead(self, requested: str) -> None:
+    def _require_leader(self, requested: str) -> None:
         if not self._is_leading:
             raise NotLeadingError(
                 self._where,
@@ -478,16 +484,16 @@ class ConcurrentShard:
             )
 
 
-def _rows(shard: Shard) -> dict[str, int]:
+def _row_counts(shard: Shard) -> dict[str, int]:
     return {table.name: len(shard.table(table.name)) for table in shard.spec.tables}
 
 
-def _state(shard: Shard) -> object:
-    return shard.cursor.generation, shard.positions(), _rows(shard)
+def _state_fingerprint(shard: Shard) -> object:
+    return shard.cursor.generation, shard.positions(), _row_counts(shard)
 
 
-def _poll(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
-    spread_s, batches_behind = aligner.state()
+def _read_status(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
+    spread_s, batches_behind = aligner.skew_stats()
     stats = shard.stats()
     positions = shard.positions()
     return RecentShardStatus(
@@ -507,7 +513,7 @@ def _poll(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
             event_time_spread_s=spread_s,
             batches_behind=batches_behind,
             memory_limit_bytes=shard.budget.limit_bytes,
-            memory_fill=shard.budget.fill,
+            memory_fill=shard.budget.used_fraction,
         ),
         shard.owners().get(_ROLLBACK, 0),
     )

@@ -14,38 +14,38 @@ class FairLock:
     """
 
     def __init__(self) -> None:
-        self._changing = threading.Lock()
-        self._waiting: deque[threading.Lock] = deque()
-        self._held = False
+        self._lock = threading.Lock()
+        self._waiters: deque[threading.Lock] = deque()
+        self._is_held = False
 
     def locked(self) -> bool:
         """Return whether a thread holds the lock."""
-        return self._held
+        return self._is_held
 
     def acquire(self, timeout_s: float | None = None) -> bool:
         """Acquire the lock. Return False after timeout_s, or wait indefinitely if that is None."""
-        with self._changing:
-            if not self._held:
-                self._held = True
+        with self._lock:
+            if not self._is_held:
+                self._is_held = True
                 return True
             turn = threading.Lock()
             turn.acquire()
-            self._waiting.append(turn)
+            self._waiters.append(turn)
         if turn.acquire(timeout=-1 if timeout_s is None else timeout_s):
             return True
-        with self._changing:
-            if turn in self._waiting:
-                self._waiting.remove(turn)
+        with self._lock:
+            if turn in self._waiters:
+                self._waiters.remove(turn)
                 return False
             return True  # the lock was granted just as the wait timed out
 
     def release(self) -> None:
         """Release the lock to the longest-waiting thread."""
-        with self._changing:
-            if self._waiting:
-                self._waiting.popleft().release()
+        with self._lock:
+            if self._waiters:
+                self._waiters.popleft().release()
             else:
-                self._held = False
+                self._is_held = False
 
     def __enter__(self) -> None:
         self.acquire()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.net.selection import selected
-from trilith.ps.shard.handle import Done, ShardHandle
+from trilith.ps.net.selection import apply_selection
+from trilith.ps.shard.handle import CompletedCall, ShardHandle
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
+    from trilith.ps.messages import ExamplePush, PulledWeights, Push, PushReceipt
     from trilith.ps.net.data import Call
     from trilith.ps.net.selection import Selection
     from trilith.ps.server.shard_server import ShardServer
@@ -35,48 +35,48 @@ class LocalShard(ShardHandle):
         self, server: ShardServer, shard: int, shards: int, generation: int | None = None
     ) -> None:
         self._server = server
-        self._of = (shard, shards)
+        self._shard_and_count = (shard, shards)
         self._generation = generation
         self._is_closed = False
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
-        return Done(self._leader("pull").pull(fids, dense=dense))
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[PulledWeights]:
+        return CompletedCall(self._require_leader("pull").pull(fids, dense=dense))
 
     def begin_push(self, push: Push) -> PendingCall[PushReceipt]:
-        return Done(self._leader("push").push(push))
+        return CompletedCall(self._require_leader("push").push(push))
 
-    def learn_examples(self, examples: ExamplePush) -> F32 | None:
-        return self._leader("push").learn_examples(examples)
+    def train_examples(self, examples: ExamplePush) -> F32 | None:
+        return self._require_leader("push").train_examples(examples)
 
-    def lent(self) -> AbstractContextManager[Shard]:
-        return self._leader("push").lent()
+    def borrow(self) -> AbstractContextManager[Shard]:
+        return self._require_leader("push").borrow()
 
-    def weights(self, most_rows: int) -> ShardWeights | None:
-        return self._leader("pull").weights(most_rows)
+    def copy_weights(self, most_rows: int) -> ShardWeights | None:
+        return self._require_leader("pull").copy_weights(most_rows)
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        self._leader("fence").fence(owners)
+        self._require_leader("fence").fence(owners)
 
     def positions(self) -> Positions:
-        return self._leader("positions").positions()
+        return self._require_leader("positions").positions()
 
     def align(self, report: Report, wait_s: float) -> Window | None:
-        return self._leader("align").align(report, wait_s)
+        return self._require_leader("align").align(report, wait_s)
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
-        self._server.check(*self._of, "read")
+        self._server.check_can_serve(*self._shard_and_count, "read")
         blocks = self._server.read(after, wait_s, lambda: self._is_closed)
-        return [selected(block, selection) for block in blocks]
+        return [apply_selection(block, selection) for block in blocks]
 
     def base(self, selection: Selection | None = None) -> Iterator[Block]:
-        self._server.check(*self._of, "base")
-        return (selected(piece, selection) for piece in self._server.base())
+        self._server.check_can_serve(*self._shard_and_count, "base")
+        return (apply_selection(piece, selection) for piece in self._server.base())
 
     def close(self) -> None:
         """Wake the readers that are waiting for a model update through this handle."""
         self._is_closed = True
         self._server.wake_readers()
 
-    def _leader(self, requested: Call) -> ShardServer:
-        self._server.check(*self._of, requested, self._generation)
+    def _require_leader(self, requested: Call) -> ShardServer:
+        self._server.check_can_serve(*self._shard_and_count, requested, self._generation)
         return self._server

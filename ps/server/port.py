@@ -68,7 +68,7 @@ class SavedBlock:
 
 
 @dataclass(frozen=True, slots=True)
-class RolledBack:
+class RollbackResult:
     """The rows that a rollback changes and removes in one shard, and whether they exceed one update."""
 
     rows_changed: int
@@ -143,7 +143,7 @@ class ShardPort(Protocol):
         """
         ...
 
-    def compare(self, manifest: Manifest) -> RolledBack:
+    def compare(self, manifest: Manifest) -> RollbackResult:
         """Count the rows that a rollback would change, while training continues. Raises StoreError."""
         ...
 
@@ -155,7 +155,7 @@ class ShardPort(Protocol):
         generation: int,
         *,
         epoch: int,
-    ) -> RolledBack:
+    ) -> RollbackResult:
         """Roll back to the checkpoint `manifest`, and publish the difference as a normal model update.
 
         Nothing changes if the result `is_too_large`.

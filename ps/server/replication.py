@@ -49,42 +49,42 @@ class Replication:
     ) -> None:
         self.last_error: str | None = None
         self._held = held
-        self._begun: ConcurrentShard | None = None  # not installed yet
-        self._begun_amid_epoch = False
+        self._pending_shard: ConcurrentShard | None = None  # not installed yet
+        self._started_mid_epoch = False
         self._replaces = replaces
         self._connect = connect
         self._bootstrap = bootstrap
         self._install = install
         self._feed: BlockSource | None = None
-        self._feeding = threading.Lock()
+        self._feed_lock = threading.Lock()
         self._ended = threading.Event()
         self._attempts = 0  # since blocks were last read without a gap
-        self._thread = threading.Thread(target=self._run, name=f"follow-{name}", daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, name=f"follow-{name}", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
 
     @property
-    def goes_on(self) -> bool:
+    def is_active(self) -> bool:
         return not self._ended.is_set()
 
-    def end(self) -> None:
+    def request_stop(self) -> None:
         """Stop replicating after the block that is being applied, if any. This does not block."""
         self._ended.set()
-        self._hang_up()
+        self._disconnect()
 
     def join(self, timeout_s: float) -> bool:
-        """Wait for the thread to exit after end(). Return False on timeout."""
+        """Wait for the thread to exit after request_stop(). Return False on timeout."""
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
-    def _run(self) -> None:
-        while self.goes_on:
+    def _run_loop(self) -> None:
+        while self.is_active:
             try:
-                self._step(self._connected())
+                self._replicate_once(self._ensure_connected())
                 self.last_error = None
             except Exception as error:
-                self._hang_up()
+                self._disconnect()
                 if self._ended.is_set():
                     return
                 self.last_error = str(error)
@@ -96,39 +96,39 @@ class Replication:
                     logger.exception("the standby cannot replicate its leader and will retry")
                 self._ended.wait(_RETRY_S)
 
-    def _step(self, feed: BlockSource) -> None:
-        held = self._begun or self._held
+    def _replicate_once(self, feed: BlockSource) -> None:
+        held = self._pending_shard or self._held
         if held is None:
-            self._begin(feed)
+            self._rebuild_standby(feed)
             return
         try:
-            is_to_fit = held is self._begun and not self._begun_amid_epoch
-            blocks = feed.read(held.uncommitted.end, 0.0 if is_to_fit else _POLL_S)
+            is_to_fit = held is self._pending_shard and not self._started_mid_epoch
+            blocks = feed.read(held.uncommitted.newest_cursor, 0.0 if is_to_fit else _POLL_S)
             for block in blocks:
-                held.follow(block, lambda: self.goes_on)
+                held.apply_leader_block(block, lambda: self.is_active)
         except (BlockGapError, ForeignBlockError) as error:
             logger.info("rebuilding the standby: %s", error)
-            self._begun = self._held = None
+            self._pending_shard = self._held = None
             return
         self._attempts = 0
-        if held is self._begun:
-            if blocks or not self._begun_amid_epoch:
-                self._take(held)
-        elif held.uncommitted.crowded():
-            self._thin_out(held)
+        if held is self._pending_shard:
+            if blocks or not self._started_mid_epoch:
+                self._install_standby(held)
+        elif held.uncommitted.needs_merge():
+            self._trim_uncommitted(held)
 
-    def _thin_out(self, held: ConcurrentShard) -> None:
+    def _trim_uncommitted(self, held: ConcurrentShard) -> None:
         """Free memory by dropping the model updates that are already in a checkpoint and merging the rest."""
         try:
-            saved = self._bootstrap.saved()
+            saved = self._bootstrap.saved_cursor()
         except PsError as error:
             logger.warning("cannot read the newest checkpoint to drop saved blocks: %s", error)
         else:
             if saved is not None:
-                held.uncommitted.forget(saved)
+                held.uncommitted.drop_through(saved)
         held.merge_unsaved()
 
-    def _begin(self, feed: BlockSource) -> None:
+    def _rebuild_standby(self, feed: BlockSource) -> None:
         """Rebuild the standby from the checkpoint store, falling back to a snapshot from the leader."""
         if self._attempts >= _ATTEMPTS_AT_ONCE:
             self._ended.wait(_RETRY_S)
@@ -137,29 +137,29 @@ class Replication:
         held = None
         if self._attempts % 2 == 0:
             try:
-                held = self._bootstrap.from_store(lambda: self._take(None))
+                held = self._bootstrap.from_store(lambda: self._install_standby(None))
             except PsError as error:
                 logger.info(
                     "cannot start the standby from the store, using the leader's base snapshot: %s",
                     error,
                 )
         self._attempts += 1
-        self._begun_amid_epoch = held is None
+        self._started_mid_epoch = held is None
         if held is None:
             held = self._bootstrap.from_base(feed.base())
         trim_heap()  # release the memory used for loading
-        if self._replaces or self._begun_amid_epoch:
-            self._begun = held
+        if self._replaces or self._started_mid_epoch:
+            self._pending_shard = held
         else:
-            self._take(held)
+            self._install_standby(held)
 
-    def _take(self, held: ConcurrentShard | None) -> None:
-        self._begun = None
+    def _install_standby(self, held: ConcurrentShard | None) -> None:
+        self._pending_shard = None
         if self._install(self, held):
             self._held, self._replaces = held, held is not None
 
-    def _connected(self) -> BlockSource:
-        with self._feeding:
+    def _ensure_connected(self) -> BlockSource:
+        with self._feed_lock:
             if self._ended.is_set():
                 raise JobBusyError(
                     "the standby cannot connect to the shard's leader because replication has been "
@@ -169,8 +169,8 @@ class Replication:
                 self._feed = self._connect()
             return self._feed
 
-    def _hang_up(self) -> None:
-        with self._feeding:
+    def _disconnect(self) -> None:
+        with self._feed_lock:
             feed, self._feed = self._feed, None
         if feed is not None:
             feed.close()

@@ -13,8 +13,8 @@ from trilith.ps.block.block import TableDelta
 from trilith.ps.kernels.layout import FREE_EPOCH
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.server.kernels.compare import compare_rows
-from trilith.ps.server.port import RolledBack
-from trilith.ps.store.rows import pick
+from trilith.ps.server.port import RollbackResult
+from trilith.ps.store.rows import select_rows
 from trilith.ps.table import Table, TableSpec
 from trilith.ps.table.arrays import scratch
 
@@ -43,22 +43,25 @@ class Comparison:
     """
 
     def __init__(self, held: ConcurrentShard, restore: Callable[[RowFilter], Shard]) -> None:
-        self._held, self._restore = held, restore
-        self._live = held.look(
+        self._live_shard, self._restore = held, restore
+        self._live_tables = held.read_locked(
             lambda shard: {t.name: shard.table(t.name) for t in held.spec.tables}
         )
-        restore(self._begin)
+        restore(self._start_comparison)
 
-    def _begin(self) -> Callable[[str, TableDelta], None]:
+    def _start_comparison(self) -> Callable[[str, TableDelta], None]:
         self._marks = {
-            name: np.zeros(table.rows.used, np.uint8) for name, table in self._live.items()
+            name: np.zeros(table.rows.used_rows, np.uint8)
+            for name, table in self._live_tables.items()
         }
         self._absent = defaultdict[str, Table](lambda: Table(TableSpec("rollback", 1, Overwrite())))
-        return self._mark
+        return self._mark_differences
 
-    def _mark(self, name: str, rows: TableDelta) -> None:
+    def _mark_differences(self, name: str, rows: TableDelta) -> None:
         """Compare saved rows. They come oldest first, so the last mark of each row is the right one."""
-        numbers, differs = self._held.look(lambda shard: compared(shard.table(name), rows))
+        numbers, differs = self._live_shard.read_locked(
+            lambda shard: compare_table(shard.table(name), rows)
+        )
         marks, n = self._marks[name], rows.fids.size
         is_live = (numbers >= 0) & (numbers < marks.size)
         marks[numbers[n:][is_live[n:]]] = _NEW
@@ -68,10 +71,10 @@ class Comparison:
             seen_s, zeros = np.zeros(fids.size, np.uint32), np.zeros((fids.size, 1), np.float32)
             self._absent[name].load(TableDelta(fids, seen_s, zeros, zeros[:, :0], rows.removed))
 
-    def summary(self, small_bytes: int) -> RolledBack:
+    def summary(self, small_bytes: int) -> RollbackResult:
         """Count the differences. Raises TableFullError if the checkpoint's rows do not fit in the shard."""
         changed = removed = size_bytes = shard_bytes = 0
-        for name, table in self._live.items():
+        for name, table in self._live_tables.items():
             marks, row_bytes = self._marks[name], 4 * table.rows.layout.stride
             kept, absent = int(np.count_nonzero(marks)), len(self._absent.get(name, ()))
             if kept + absent > table.rows.capacity_rows:
@@ -81,24 +84,26 @@ class Comparison:
             size_bytes += written * row_bytes
             shard_bytes += len(table) * row_bytes
         size_bytes += removed * _REMOVAL_BYTES
-        return RolledBack(
+        return RollbackResult(
             changed, removed, size_bytes > max(small_bytes, _MOST_SHARE * shard_bytes)
         )
 
-    def earlier(self) -> Shard:
+    def load_earlier_state(self) -> Shard:
         """Read the checkpoint again, and return its state without the rows that have not changed."""
-        return self._restore(lambda: self._changed)
+        return self._restore(lambda: self._changed_rows)
 
-    def _changed(self, name: str, rows: TableDelta) -> TableDelta:
+    def _changed_rows(self, name: str, rows: TableDelta) -> TableDelta:
         marks, wanted = self._marks[name], self._absent[name].contains(rows.fids)
-        numbers = self._held.look(lambda shard: compared(shard.table(name), rows))[0][: wanted.size]
+        numbers = self._live_shard.read_locked(
+            lambda shard: compare_table(shard.table(name), rows)
+        )[0][: wanted.size]
         is_live = (numbers >= 0) & (numbers < marks.size)
         wanted[is_live] = marks[numbers[is_live]] == _DIFFERENT
-        return pick(rows, np.flatnonzero(wanted), np.arange(rows.removed.size))
+        return select_rows(rows, np.flatnonzero(wanted), np.arange(rows.removed.size))
 
     def apply(self, earlier: Shard, on_progress: Callable[[], None]) -> None:
-        """Remove the new rows from the live shard, and write the rows of earlier(). Needs the shard's lock."""
-        for name, table in self._live.items():
+        """Remove the new rows from the live shard, and write the rows of load_earlier_state(). Needs the shard's lock."""
+        for name, table in self._live_tables.items():
             arrays, layout, marks = table.rows.arrays, table.rows.layout, self._marks[name]
             for at in range(0, marks.size, _PIECE_ROWS):
                 starts = (at + np.flatnonzero(marks[at : at + _PIECE_ROWS] == _NEW)) * layout.stride
@@ -110,7 +115,7 @@ class Comparison:
                 on_progress()
 
 
-def compared(table: Table, rows: TableDelta) -> tuple[I64, Bool]:
+def compare_table(table: Table, rows: TableDelta) -> tuple[I64, Bool]:
     """Return the row numbers of `rows.fids` and then `rows.removed`, and whether each found row differs."""
     table.check_change(rows)
     fids = np.concatenate([rows.fids, rows.removed])

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
 
 
-def save(
+def save_blocks(
     location: Location,
     uncommitted: UncommittedBlocks,
     after: Cursor,
@@ -32,22 +32,22 @@ def save(
     3. Merge them.
     4. Write the file, unless only the version numbers have changed.
 
-    Updates stay in memory until a later save() shows that a checkpoint includes them. Every step is
+    Updates stay in memory until a later save_blocks() shows that a checkpoint includes them. Every step is
     idempotent. A crash after step 4 leaves an unreferenced file. Raises StoreError, or BlockGapError for a
     missing update.
     """
-    uncommitted.forget(after)  # 1
+    uncommitted.drop_through(after)  # 1
     before, blocks = uncommitted.take(after, upto)  # 2
     if not blocks:
         return SavedBlock(replace(before.head, after=after), 0, before.rows, quiet=True)
     merged = SealedBlock(merge_blocks([entry.block for entry in blocks]), blocks[-1].rows)  # 3
-    if is_quiet(before.block, [entry.block for entry in blocks]):
+    if has_no_data_changes(before.block, [entry.block for entry in blocks]):
         return SavedBlock(merged.head, 0, merged.rows, quiet=True)
     n_bytes = write_block(location, merged.block, on_progress)  # 4
     return SavedBlock(merged.head, n_bytes, merged.rows)
 
 
-def is_quiet(before: Block, blocks: Sequence[Block]) -> bool:
+def has_no_data_changes(before: Block, blocks: Sequence[Block]) -> bool:
     """Return whether the updates in `blocks` change only version and leadership numbers since `before`."""
     last = blocks[-1]
     return (

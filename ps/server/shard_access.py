@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
+    from trilith.ps.messages import ExamplePush, PulledWeights, Push, PushReceipt
     from trilith.ps.net.data import Call
     from trilith.ps.server.concurrent_shard import ConcurrentShard
     from trilith.ps.shard.alignment import Report, Window
@@ -33,87 +33,87 @@ class ShardAccess:
         """Start without a shard. `instance` is the name of this process in error messages."""
         self._instance = instance
         self._clock = clock
-        self._held: ConcurrentShard | None = None
+        self._held_shard: ConcurrentShard | None = None
         self._closed = False
 
-    def check(
+    def check_can_serve(
         self, shard: int, shards: int, requested: Call, generation: int | None = None
     ) -> None:
-        held = self._holding(requested)
+        held = self._get_shard(requested)
         if (held.number, held.shards) != (shard, shards):
-            raise self._not_leading(
+            raise self._not_leading_error(
                 f"{requested} of shard {shard} of {shards}",
                 f"the process holds shard {held.number} of {held.shards}",
             )
-        if requested in LEADERS_CALLS and not held.is_leading:
-            raise self._not_leading(
+        if requested in LEADERS_CALLS and not held.is_leader:
+            raise self._not_leading_error(
                 requested, f"the process is not the leader of shard {shard} of {shards}"
             )
         if requested in LEADERS_CALLS and generation not in (None, held.generation):
-            raise self._not_leading(
+            raise self._not_leading_error(
                 f"{requested} with fencing token {generation}",
                 f"the current leader has fencing token {held.generation}",
             )
 
-    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
-        return self._holding("a pull").pull(fids, dense=dense)
+    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> PulledWeights:
+        return self._get_shard("a pull").pull(fids, dense=dense)
 
     def push(self, push: Push) -> PushReceipt:
-        return self._holding("a push").push(push)
+        return self._get_shard("a push").push(push)
 
-    def learn_examples(self, examples: ExamplePush) -> F32 | None:
+    def train_examples(self, examples: ExamplePush) -> F32 | None:
         """Train the shard on examples one at a time. This method is not available to remote callers."""
-        return self._holding("a push").learn_examples(examples)
+        return self._get_shard("a push").train_examples(examples)
 
-    def lent(self) -> AbstractContextManager[Shard]:
+    def borrow(self) -> AbstractContextManager[Shard]:
         """Lock the shard for training in place. This method is not available to remote callers."""
-        return self._holding("a push").lent()
+        return self._get_shard("a push").borrow()
 
-    def weights(self, most_rows: int) -> ShardWeights | None:
+    def copy_weights(self, most_rows: int) -> ShardWeights | None:
         """Return a copy of the shard's weights. This method is not available to remote callers."""
-        return self._holding("a pull").weights(most_rows)
+        return self._get_shard("a pull").copy_weights(most_rows)
 
     def positions(self) -> Positions:
-        return self._holding("its positions").positions()
+        return self._get_shard("its positions").positions()
 
     def align(self, report: Report, wait_s: float) -> Window | None:
-        return self._holding("an event-time window").align(report, wait_s, self._clock)
+        return self._get_shard("an event-time window").align(report, wait_s, self._clock)
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        self._holding("a fence").fence(owners)
+        self._get_shard("a fence").fence(owners)
 
     def read(
         self, after: Cursor, wait_s: float, unless: Callable[[], bool] | None = None
     ) -> list[Block]:
         """Return the model updates after version `after`. Stop waiting if woken and `unless()` is true."""
-        return self._holding("its blocks").read(after, wait_s, unless)
+        return self._get_shard("its blocks").read(after, wait_s, unless)
 
     def wake_readers(self) -> None:
         """Wake the readers that are waiting for updates, so that they can check whether to stop waiting."""
-        held = self._held
+        held = self._held_shard
         if held is not None:
             held.log.wake()
 
     def base(self) -> Iterator[Block]:
-        held = self._holding("a base snapshot")
+        held = self._get_shard("a base snapshot")
         for piece in held.base(self._clock):
-            if held is not self._held:  # a transfer must not keep a dropped shard in memory
-                raise self._not_leading("a base snapshot", "it has dropped the shard")
+            if held is not self._held_shard:  # a transfer must not keep a dropped shard in memory
+                raise self._not_leading_error("a base snapshot", "it has dropped the shard")
             yield piece
 
     def export(self) -> Block:
         """Export a full snapshot of the shard. Pulls and pushes wait while it is copied."""
-        return self._holding("a base snapshot").look(
+        return self._get_shard("a base snapshot").read_locked(
             lambda shard: shard.export(self._clock.now_us())
         )
 
-    def _holding(self, requested: str) -> ConcurrentShard:
-        held = self._held
+    def _get_shard(self, requested: str) -> ConcurrentShard:
+        held = self._held_shard
         if held is None or self._closed:
-            raise self._not_leading(
+            raise self._not_leading_error(
                 requested, "it is shutting down" if self._closed else "it holds no shard"
             )
         return held
 
-    def _not_leading(self, requested: str, holds: str) -> NotLeadingError:
+    def _not_leading_error(self, requested: str, holds: str) -> NotLeadingError:
         return NotLeadingError(self._instance, requested, holds)

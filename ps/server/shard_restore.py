@@ -6,7 +6,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoCheckpointError, SpecError
-from trilith.base.formatting import size
+from trilith.base.formatting import format_bytes
 from trilith.base.machine import memory_limit_bytes
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -29,7 +29,7 @@ _MEMORY_BYTES = 64 << 20
 _LIBRARIES_BYTES = 256 << 20
 
 
-def restored_shard(
+def restore_shard(
     store: Callable[[], Location],
     manifest: Manifest | None,
     spec: ShardSpec,
@@ -48,11 +48,11 @@ def restored_shard(
     )
     if needed + _LIBRARIES_BYTES > (limit := memory_limit_bytes()):
         raise SpecError(
-            f"shard {spec.shard} has {size(needed)} of rows, too much for a container or machine with "
-            f"{size(limit)}; give it more memory, or use more shards on a cluster"
+            f"shard {spec.shard} has {format_bytes(needed)} of rows, too much for a container or machine with "
+            f"{format_bytes(limit)}; give it more memory, or use more shards on a cluster"
         )
     location = store()
-    restoring = Restorer(location, CheckpointCatalog(location), _notify, _MEMORY_BYTES)
+    restoring = Restorer(location, CheckpointCatalog(location), _log_info, _MEMORY_BYTES)
     [shard] = restoring.restore(manifest, [spec], shards, row_filter, on_progress)
     return shard
 
@@ -65,16 +65,16 @@ def newest_manifest(location: Location, shards: int) -> Manifest:
     return manifest
 
 
-def chain_of(manifest: Manifest, shard: int) -> ShardChain:
+def shard_chain(manifest: Manifest, shard: int) -> ShardChain:
     return next(chain for chain in manifest.shards if chain.shard == shard)
 
 
-def cursor_of(manifest: Manifest | None, shard: int, shards: int) -> Cursor | None:
+def shard_cursor(manifest: Manifest | None, shard: int, shards: int) -> Cursor | None:
     """Return a shard's model version in a checkpoint, or None unless the checkpoint has `shards` shards."""
     if manifest is None or len(manifest.shards) != shards:
         return None
-    return chain_of(manifest, shard).cursor
+    return shard_chain(manifest, shard).cursor
 
 
-def _notify(message: str) -> None:
+def _log_info(message: str) -> None:
     logger.info("%s", message)

@@ -16,17 +16,17 @@ from trilith.base.errors import SpecError, StaleTermError
 from trilith.base.fingerprint import code_fingerprint
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
 from trilith.ps.server.fair_lock import FairLock
-from trilith.ps.server.port import RolledBack, ShardServerStatus
+from trilith.ps.server.port import RollbackResult, ShardServerStatus
 from trilith.ps.server.replication import Replication
 from trilith.ps.server.rollback import Comparison
-from trilith.ps.server.saving import save
+from trilith.ps.server.saving import save_blocks
 from trilith.ps.server.shard_access import ShardAccess
-from trilith.ps.server.shard_restore import chain_of, cursor_of, restored_shard
+from trilith.ps.server.shard_restore import restore_shard, shard_chain, shard_cursor
 from trilith.ps.server.standby_bootstrap import StandbyBootstrap
 from trilith.ps.server.warmup import warm_up
 from trilith.ps.shard import inspection
-from trilith.ps.shard.buckets import bucket_of, even_shard_map
-from trilith.ps.store.opening import StoreOnDemand
+from trilith.ps.shard.buckets import even_shard_map, fid_buckets
+from trilith.ps.store.opening import LazyStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -72,7 +72,7 @@ class ShardServer(ShardAccess):
     ) -> None:
         super().__init__(instance, clock)
         self.address = ""
-        self._store = StoreOnDemand(open_store, instance)
+        self._store = LazyStore(open_store, instance)
         self._connect = connect
         self._node = node
         self._limits = limits or ShardServerLimits()
@@ -80,18 +80,18 @@ class ShardServer(ShardAccess):
         self._prepare = prepare
         self.process = uuid.uuid4().hex
         self._fingerprint = code_fingerprint()
-        self._ruling = FairLock()
-        self._changing = threading.Lock()  # protects the held shard and the next four attributes
+        self._command_lock = FairLock()
+        self._lock = threading.Lock()  # protects the held shard and the next four attributes
         self._term = 0
         self._replication: Replication | None = None
         self._followed: tuple[str, ShardSpec, int] | None = None
-        self._rolled_back: tuple[int, RolledBack] | None = None
-        self._requested_to_seal_s = clock.monotonic_s()
-        self._worked_s: dict[Work, float] = {}
+        self._last_rollback: tuple[int, RollbackResult] | None = None
+        self._seal_requested_s = clock.monotonic_s()
+        self._last_work_s: dict[Work, float] = {}
 
     def hello(self) -> ShardServerStatus:
-        with self._changing:
-            held, following = self._held, self._replication
+        with self._lock:
+            held, following = self._held_shard, self._replication
         poll = None if held is None else held.poll()
         now_s = self._clock.monotonic_s()
         return ShardServerStatus(
@@ -99,7 +99,7 @@ class ShardServer(ShardAccess):
             node=self._node,
             pid=os.getpid(),
             address=self.address,
-            role=_role(held, following),
+            role=_current_role(held, following),
             fingerprint=self._fingerprint,
             shard=None if held is None else held.number,
             shards=None if held is None else held.shards,
@@ -108,7 +108,7 @@ class ShardServer(ShardAccess):
             status=None if poll is None else poll.status,
             last_error=None if following is None else following.last_error,
             rolled_back_at=0 if poll is None else poll.rolled_back_at,
-            idle_s={work: now_s - at_s for work, at_s in self._worked_s.copy().items()},
+            idle_s={work: now_s - at_s for work, at_s in self._last_work_s.copy().items()},
         )
 
     def restore(
@@ -123,19 +123,19 @@ class ShardServer(ShardAccess):
 
         share_bytes: Lowers the default memory limit to this shard's share of a machine.
         """
-        self._obey(term)
-        with self._ruling:
-            self._obey(term)
+        self._accept_term(term)
+        with self._command_lock:
+            self._accept_term(term)
             self._prepare(spec)
-            with self._changing:
-                self._must_obey(term)
+            with self._lock:
+                self._accept_term_locked(term)
                 self._stop_following()
-                self._replace(None)
+                self._replace_shard(None)
                 self._share_bytes = share_bytes
-            held = self._hold(self._restored(manifest, spec, shards), shards)
-            with self._changing:
-                self._must_obey(term)
-                self._replace(held)
+            held = self._make_concurrent_shard(self._restore_shard(manifest, spec, shards), shards)
+            with self._lock:
+                self._accept_term_locked(term)
+                self._replace_shard(held)
         trim_heap()  # release the memory used for loading
         return self.hello()
 
@@ -159,15 +159,15 @@ class ShardServer(ShardAccess):
         copy is dropped first if there is a checkpoint, and otherwise stays until the new one has caught up.
         """
         self.step_down(term)  # 1
-        with self._ruling, self._changing:
-            self._must_obey(term)
+        with self._command_lock, self._lock:
+            self._accept_term_locked(term)
             self._share_bytes = share_bytes
-            saved = cursor_of(manifest, spec.shard, shards)
-            if self._held is not None and saved is not None:
-                self._held.uncommitted.forget(saved)  # 2
+            saved = shard_cursor(manifest, spec.shard, shards)
+            if self._held_shard is not None and saved is not None:
+                self._held_shard.uncommitted.drop_through(saved)  # 2
             if self._replication is None or self._followed != (leader, spec, shards):
                 self._stop_following()  # 3
-                self._follow(spec, shards, manifest, leader)  # 4
+                self._start_following(spec, shards, manifest, leader)  # 4
         return self.hello()
 
     def lead(self, term: int, generation: int, *, epoch: int) -> ShardServerStatus:
@@ -179,55 +179,57 @@ class ShardServer(ShardAccess):
 
         Each step is idempotent, so the command can be repeated after an interruption.
         """
-        self._obey(term)
-        with self._ruling:
-            self._obey(term)  # 1
-            self._must_hold("lead")
-            with self._changing:
+        self._accept_term(term)
+        with self._command_lock:
+            self._accept_term(term)  # 1
+            self._require_held_shard("lead")
+            with self._lock:
                 self._stop_following()  # 2
-            self._must_hold("lead").lead(generation, epoch)  # 3
+            self._require_held_shard("lead").lead(generation, epoch)  # 3
         return self.hello()
 
     def step_down(self, term: int) -> ShardServerStatus:
-        self._obey(term)
-        held = self._held
+        self._accept_term(term)
+        held = self._held_shard
         if held is not None:
             held.step_down()
         return self.hello()
 
     def prepare_seal(self, term: int) -> None:
-        self._obey(term)
-        self._holding("sealing an epoch").prepare_seal()
+        self._accept_term(term)
+        self._get_shard("sealing an epoch").prepare_seal()
 
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
-        self._obey(term)
-        self._holding("sealing an epoch").cut(epoch, sealed_us)
+        self._accept_term(term)
+        self._get_shard("sealing an epoch").close_epoch(epoch, sealed_us)
 
     def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
-        self._obey(term)
-        self._requested_to_seal_s = self._clock.monotonic_s()
-        return self._holding("sealing an epoch").seal(epoch, sealed_us)
+        self._accept_term(term)
+        self._seal_requested_s = self._clock.monotonic_s()
+        return self._get_shard("sealing an epoch").seal(epoch, sealed_us)
 
     def seal_unattended(self, after_s: float) -> Cursor | None:
         """Publish a model version if the coordinator has requested none for `after_s` seconds.
 
         Returns None if nothing was published. Raises NotLeadingError if this server is no longer the leader.
         """
-        held = self._held
-        is_time = self._clock.monotonic_s() >= self._requested_to_seal_s + after_s
-        if held is None or not held.is_leading or not is_time:
+        held = self._held_shard
+        is_time = self._clock.monotonic_s() >= self._seal_requested_s + after_s
+        if held is None or not held.is_leader or not is_time:
             return None
         return held.seal(None, self._clock.now_us())
 
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
-        self._obey(term)
-        held = self._holding("saving a block")
+        self._accept_term(term)
+        held = self._get_shard("saving a block")
         with held.saving:
-            return save(self._store(), held.uncommitted, after, upto, self._progress("save"))
+            return save_blocks(
+                self._store(), held.uncommitted, after, upto, self._progress_hook("save")
+            )
 
     def roll_back(
         self, term: int, manifest: Manifest, present: Manifest, generation: int, *, epoch: int
-    ) -> RolledBack:
+    ) -> RollbackResult:
         """Roll back to an earlier checkpoint (see ShardPort.roll_back).
 
         1. Compare the checkpoint with the shard, which must match checkpoint `present` and stays readable.
@@ -236,80 +238,86 @@ class ShardServer(ShardAccess):
 
         Nothing changes before step 3. The next seal() publishes the changes to the replicas.
         """
-        self._obey(term)
-        with self._ruling:
-            self._obey(term)
-            held = self._must_hold("roll back")
-            if self._rolled_back is not None and self._rolled_back[0] == generation:
-                return self._rolled_back[1]
+        self._accept_term(term)
+        with self._command_lock:
+            self._accept_term(term)
+            held = self._require_held_shard("roll back")
+            if self._last_rollback is not None and self._last_rollback[0] == generation:
+                return self._last_rollback[1]
             if not manifest.shards:
                 held.replace_positions(present.positions, manifest.positions, generation, epoch)
-                self._rolled_back = (generation, RolledBack(0, 0))
-                return RolledBack(0, 0)
-            state = held.state_at(chain_of(present, held.number).positions)
-            found = Comparison(held, partial(self._restored, manifest, held.spec, held.shards))  # 1
+                self._last_rollback = (generation, RollbackResult(0, 0))
+                return RollbackResult(0, 0)
+            state = held.change_token_at(shard_chain(present, held.number).positions)
+            found = Comparison(
+                held, partial(self._restore_shard, manifest, held.spec, held.shards)
+            )  # 1
             result = found.summary(self._limits.rollback_bytes)
             # The coordinator cannot write a base snapshot from a shard without files.
             if result.is_too_large and all(chain.cursor.epoch for chain in manifest.shards):
                 return result
-            earlier, result = found.earlier(), replace(result, is_too_large=False)  # 2
-            with self._changing:
-                self._must_obey(term)
+            earlier, result = found.load_earlier_state(), replace(result, is_too_large=False)  # 2
+            with self._lock:
+                self._accept_term_locked(term)
                 self._stop_following()
             trim_heap()  # release the memory used for loading
-            write = partial(found.apply, earlier, self._progress("load"))
+            write = partial(found.apply, earlier, self._progress_hook("load"))
             held.roll_back(earlier, write, generation, epoch, state)  # 3
-            self._rolled_back = (generation, result)
+            self._last_rollback = (generation, result)
         return result
 
-    def compare(self, manifest: Manifest) -> RolledBack:
-        held = self._holding("a rollback preview")
-        found = Comparison(held, partial(self._restored, manifest, held.spec, held.shards))
+    def compare(self, manifest: Manifest) -> RollbackResult:
+        held = self._get_shard("a rollback preview")
+        found = Comparison(held, partial(self._restore_shard, manifest, held.spec, held.shards))
         trim_heap()
         return found.summary(self._limits.rollback_bytes)
 
     def tables(self) -> list[TableStatus]:
-        return self._holding("its tables").look(inspection.table_statuses)
+        return self._get_shard("its tables").read_locked(inspection.table_statuses)
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
         """Look up a feature ID, or return [] if another shard owns it. See ps.shard.inspection for errors."""
-        held = self._holding("inspecting a feature ID")
-        bucket = int(bucket_of(np.array([fid], dtype=np.uint64))[0])
+        held = self._get_shard("inspecting a feature ID")
+        bucket = int(fid_buckets(np.array([fid], dtype=np.uint64))[0])
         if int(even_shard_map(held.shards)[bucket]) != held.number:
             return []
-        return held.look(lambda shard: inspection.inspect_fid(shard, fid, table))
+        return held.read_locked(lambda shard: inspection.inspect_fid(shard, fid, table))
 
     def inspect_slot(
         self, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
-        held = self._holding("inspecting a slot")
-        return held.look(lambda shard: inspection.inspect_slot(shard, slot, table, rows, order))
+        held = self._get_shard("inspecting a slot")
+        return held.read_locked(
+            lambda shard: inspection.inspect_slot(shard, slot, table, rows, order)
+        )
 
     def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
-        self._obey(term)
-        return self._holding("expiry").expire(dry_run=dry_run)
+        self._accept_term(term)
+        return self._get_shard("expiry").expire(dry_run=dry_run)
 
     def digest(self) -> str:
         """Return a hash of the shard's state. Pulls and pushes wait meanwhile."""
-        return self._holding("its digest").digest()
+        return self._get_shard("its digest").digest()
 
     def close(self) -> None:
         """Stop replicating, reject further calls and wake all readers, before the process exits."""
-        with self._changing:
+        with self._lock:
             self._closed = True
             following = self._replication
             self._stop_following()
-            if self._held is not None:
-                self._held.close()
+            if self._held_shard is not None:
+                self._held_shard.close()
         if following is not None:
             following.join(_CLOSE_S)
 
     # See ps.server.replication for how a standby starts.
 
-    def _follow(self, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str) -> None:
-        held = self._held
+    def _start_following(
+        self, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
+    ) -> None:
+        held = self._held_shard
         goes_on = (
-            held is not None and (held.spec, held.shards) == (spec, shards) and not held.has_led
+            held is not None and (held.spec, held.shards) == (spec, shards) and not held.was_leader
         )
         self._followed = (leader, spec, shards)
         self._replication = Replication(
@@ -318,69 +326,74 @@ class ShardServer(ShardAccess):
             lambda: self._connect(leader, spec.shard, shards),
             StandbyBootstrap(
                 self._store,
-                self._hold,
+                self._make_concurrent_shard,
                 self._prepare,
                 spec,
                 shards,
                 manifest=None if goes_on else manifest,
                 newest=goes_on,
             ),
-            self._install,
+            self._install_standby,
             replaces=held is not None,
         )
         self._replication.start()
 
-    def _install(self, following: Replication, held: ConcurrentShard | None) -> bool:
-        with self._changing:
-            if self._replication is not following or not following.goes_on:
+    def _install_standby(self, following: Replication, held: ConcurrentShard | None) -> bool:
+        with self._lock:
+            if self._replication is not following or not following.is_active:
                 return False
-            self._replace(held)
+            self._replace_shard(held)
             return True
 
     def _stop_following(self) -> None:
         if self._replication is not None:
-            self._replication.end()
+            self._replication.request_stop()
         self._replication = self._followed = None
 
-    def _replace(self, held: ConcurrentShard | None) -> None:
-        before, self._held = self._held, held
-        self._rolled_back = None
+    def _replace_shard(self, held: ConcurrentShard | None) -> None:
+        before, self._held_shard = self._held_shard, held
+        self._last_rollback = None
         if before is not None:
             before.close()
 
-    def _hold(self, shard: Shard, shards: int) -> ConcurrentShard:
+    def _make_concurrent_shard(self, shard: Shard, shards: int) -> ConcurrentShard:
         least = min(filter(None, (self._limits.rows_bytes, self._share_bytes)), default=None)
         limits = replace(self._limits, rows_bytes=least)
-        return ConcurrentShard(self._instance, shard, shards, limits, self._progress("seal"))
+        return ConcurrentShard(self._instance, shard, shards, limits, self._progress_hook("seal"))
 
-    def _restored(
+    def _restore_shard(
         self, manifest: Manifest | None, spec: ShardSpec, shards: int, rows: RowFilter | None = None
     ) -> Shard:
-        return restored_shard(
-            self._store, manifest, spec, shards, row_filter=rows, on_progress=self._progress("load")
+        return restore_shard(
+            self._store,
+            manifest,
+            spec,
+            shards,
+            row_filter=rows,
+            on_progress=self._progress_hook("load"),
         )
 
-    def _progress(self, work: Work) -> Callable[[], None]:
-        return lambda: self._worked_s.update({work: self._clock.monotonic_s()})
+    def _progress_hook(self, work: Work) -> Callable[[], None]:
+        return lambda: self._last_work_s.update({work: self._clock.monotonic_s()})
 
-    def _must_hold(self, to: str) -> ConcurrentShard:
-        if self._held is None:
+    def _require_held_shard(self, to: str) -> ConcurrentShard:
+        if self._held_shard is None:
             raise SpecError(
                 f"{self._instance} cannot {to} because it holds no shard; restore one first"
             )
-        return self._held
+        return self._held_shard
 
-    def _obey(self, term: int) -> None:
-        with self._changing:
-            self._must_obey(term)
+    def _accept_term(self, term: int) -> None:
+        with self._lock:
+            self._accept_term_locked(term)
 
-    def _must_obey(self, term: int) -> None:
+    def _accept_term_locked(self, term: int) -> None:
         if term < self._term:
             raise StaleTermError(self._term, term)
         self._term = term
 
 
-def _role(held: ConcurrentShard | None, following: Replication | None) -> Role:
-    if held is not None and held.is_leading:
+def _current_role(held: ConcurrentShard | None, following: Replication | None) -> Role:
+    if held is not None and held.is_leader:
         return "leading"
     return "empty" if held is None and following is None else "following"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoCheckpointError, NoStoreError
 from trilith.ps.block.pieces import announced_rows
-from trilith.ps.server.shard_restore import cursor_of, newest_manifest, restored_shard
+from trilith.ps.server.shard_restore import newest_manifest, restore_shard, shard_cursor
 from trilith.ps.shard.shard import Shard
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class StandbyBootstrap:
         self.newest = True
         if manifest is not None:
             release()
-        shard = restored_shard(self.store, manifest, self.spec, self.shards)
+        shard = restore_shard(self.store, manifest, self.spec, self.shards)
         return self.hold(shard, self.shards)
 
     def from_base(self, pieces: Iterable[Block]) -> ConcurrentShard:
@@ -53,13 +53,13 @@ class StandbyBootstrap:
             shard.reserve(announced_rows(piece) if piece.base else {})
             for name, rows in piece.tables.items():
                 shard.load(name, rows)
-        shard.adopt(replace(piece, base=True))
+        shard.finish_restore(replace(piece, base=True))
         return self.hold(shard, self.shards)
 
-    def saved(self) -> Cursor | None:
+    def saved_cursor(self) -> Cursor | None:
         """Return the shard's model version in the newest checkpoint, or None if there is no checkpoint."""
         try:
             manifest = newest_manifest(self.store(), self.shards)
         except (NoCheckpointError, NoStoreError):
             return None
-        return cursor_of(manifest, self.spec.shard, self.shards)
+        return shard_cursor(manifest, self.spec.shard, self.shards)

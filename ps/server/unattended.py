@@ -25,13 +25,13 @@ class UnattendedEpochs:
         self._server = server
         self._every_s = every_s
         self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="unattended", daemon=True)
+        self._thread = threading.Thread(target=self._seal_loop, name="unattended", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
         self._stopped.set()
 
-    def _run(self) -> None:
+    def _seal_loop(self) -> None:
         after_s = self._every_s + _TIMEOUT_S
         while not self._stopped.wait(min(self._every_s, _TIMEOUT_S)):
             try:

@@ -11,7 +11,7 @@ import numpy as np
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.messages import WITH_STATE, Push, RowGradients, StateUpdate
 from trilith.ps.optimizers.spec import SampleMerger
-from trilith.ps.server.rollback import compared
+from trilith.ps.server.rollback import compare_table
 from trilith.ps.shard.delay import warm_up_compensation
 from trilith.ps.shard.shard import Shard
 from trilith.ps.stream import Span
@@ -30,16 +30,16 @@ def warm_up(spec: ShardSpec) -> None:
 
     This takes up to a minute at first and a second when cached, which would otherwise delay a failover.
     """
-    _warm_up(replace(spec, model="warm-up", shard=0))
+    _warm_up_kernels(replace(spec, model="warm-up", shard=0))
 
 
 @lru_cache(maxsize=4)
-def _warm_up(spec: ShardSpec) -> None:
+def _warm_up_kernels(spec: ShardSpec) -> None:
     leader, standby, late = Shard(spec), Shard(spec), Shard(spec)
     fids = {table.name: synthetic_fids(table) for table in spec.tables}
     blocks = []
     for step in range(2):  # the first step creates rows, the second updates them
-        leader.push(_synthetic(leader, step, fids))
+        leader.push(_synthetic_push(leader, step, fids))
         leader.pull(fids)
         leader.pull_dense()
         blocks.append(leader.seal(sealed_us=0))
@@ -49,7 +49,7 @@ def _warm_up(spec: ShardSpec) -> None:
     late.apply(leader.export(sealed_us=0))
     late.expire(now_s=0, budget_rows=1)
     for name, rows in blocks[0].tables.items():
-        compared(late.table(name), rows)
+        compare_table(late.table(name), rows)
         late.table(name).remove(rows.fids[late.table(name).contains(rows.fids)])
 
 
@@ -60,12 +60,12 @@ def synthetic_fids(table: TableSpec) -> U64:
     return np.concatenate([identities + np.uint64(slot << _SLOT_BITS) for slot in slots])
 
 
-def _synthetic(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
+def _synthetic_push(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
     rows, state = {}, {}
     for table in shard.spec.tables:
         own = fids[table.name]
         zeros = np.zeros((own.size, table.update_width), np.float32)
-        if table.is_state:
+        if table.is_state_table:
             state[table.name] = StateUpdate(own, zeros)
         else:
             rows[table.name] = RowGradients(own, zeros, np.ones(own.size, np.uint32))
@@ -77,7 +77,7 @@ def _synthetic(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
     for variable in shard.spec.dense:
         if isinstance(variable.optimizer, SampleMerger):
             dense[variable.name] = np.ones(
-                (variable.optimizer.sample_rows(variable.shape), _ROWS), np.float32
+                (variable.optimizer.sample_row_count(variable.shape), _ROWS), np.float32
             )
     return Push(
         (Span("warm-up", step, step + 1),),

@@ -5,7 +5,7 @@ Interface: `shard.Shard`, `spec.ShardSpec`, `handle`, `buckets` and `inspection`
 
 from typing import TYPE_CHECKING
 
-from trilith._moved import forward
+from trilith._moved import make_forwarding_getattr
 
 if not TYPE_CHECKING:
-    __getattr__ = forward(__name__, "trilith.ps.shard.shard")
+    __getattr__ = make_forwarding_getattr(__name__, "trilith.ps.shard.shard")

@@ -82,7 +82,7 @@ class Window:
     is_behind: bool = False
 
 
-class Trained(NamedTuple):
+class TrainedProgress(NamedTuple):
     """The number of records that the shard has applied, and the latest event time among them."""
 
     records: int
@@ -90,7 +90,7 @@ class Trained(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Reader:
+class _WorkerState:
     """The aligner's record of one worker. `is_skipped` means that other workers no longer wait for it."""
 
     partitions: set[str]
@@ -121,7 +121,7 @@ class Aligner:
     spread_s: float = 0.0
     batches_behind: int = 0
     _rules: Membership | None = None
-    _readers: dict[tuple[int, str], _Reader] = field(default_factory=dict)
+    _readers: dict[tuple[int, str], _WorkerState] = field(default_factory=dict)
     _awaited_partitions: int = 0
     _begin: int = 0
     _window: Window = Window(-1)
@@ -130,14 +130,14 @@ class Aligner:
     # The shards may hold events up to this tick.
     _horizon: int = -1
 
-    def report(self, report: Report, now_s: float, trained: Trained) -> Window | None:
+    def report(self, report: Report, now_s: float, trained: TrainedProgress) -> Window | None:
         """Record a worker's report, and return its next event-time window, or None if it must wait.
 
         A repeated report must omit `membership`, which would register the worker again.
         """
         records = trained.records
         if report.membership is not None:
-            self._join(report.reader, report.membership, now_s, trained)
+            self._register_worker(report.reader, report.membership, now_s, trained)
             report = replace(report, membership=None)
         reader = self._readers.get(report.reader)
         if reader is None:
@@ -145,23 +145,23 @@ class Aligner:
             return Window(report.ticks[0] if report.ticks else 0, is_behind=True)
         reader.since_s = now_s
         if report.state == "waiting":
-            self._request(reader, report, now_s)
+            self._request_window(reader, report, now_s)
         else:
             reader.must_read = False
         if report.state == "idle":
             reader.state, reader.window, reader.is_skipped = "idle", None, False
-        self._advance(now_s, records)
+        self._advance_window(now_s, records)
         window: Window | None = Window(self._window.end, is_behind=reader.is_skipped)
         if report.state == "waiting":
             window, reader.window = reader.window, None
-            window = window and self._granted(window, report, records)
-        elif report.state == "read" and not reader.is_skipped and self._is_reading():
+            window = window and self._grant_window(window, report, records)
+        elif report.state == "read" and not reader.is_skipped and self._is_any_worker_reading():
             window = None
         if window is None and self._blocked_s is None:
             self._blocked_s = now_s
         return window
 
-    def _granted(self, window: Window, report: Report, records: int) -> Window:
+    def _grant_window(self, window: Window, report: Report, records: int) -> Window:
         """Update the worker skew metrics, and return the worker's time window with a batch size limit."""
         assert self._rules is not None  # noqa: S101  # a reader has joined
         ticks = [reader.tick for reader in self._readers.values() if reader.state != "idle"]
@@ -175,11 +175,11 @@ class Aligner:
         if window.has_barrier or size is None:
             return window
         working = sum(reader.state == "working" for reader in self._readers.values())
-        share = max(int(_budget(size, records, working)) // max(working, 1), 1)
+        share = max(int(_in_flight_budget(size, records, working)) // max(working, 1), 1)
         return replace(window, batch_size=share if share < size else None)
 
-    def _join(
-        self, key: tuple[int, str], member: Membership, now_s: float, trained: Trained
+    def _register_worker(
+        self, key: tuple[int, str], member: Membership, now_s: float, trained: TrainedProgress
     ) -> None:
         """Register a worker, and remove its partitions from their previous owners."""
         if self._rules is not None and member.stage < self._rules.stage:
@@ -192,7 +192,7 @@ class Aligner:
                 trained.event_ts_us // (TICK_S * 1_000_000) + 1 if trained.records else -1
             )
         self._rules, self._blocked_s = member, None
-        new = _Reader(set(member.partitions), now_s)
+        new = _WorkerState(set(member.partitions), now_s)
         for other_key, other in list(self._readers.items()):
             if other_key[0] > key[0]:
                 new.partitions -= other.partitions
@@ -206,7 +206,7 @@ class Aligner:
         if self._window.end < 0:
             self._awaited_partitions = member.partitions_in_job
 
-    def _request(self, reader: _Reader, report: Report, now_s: float) -> None:
+    def _request_window(self, reader: _WorkerState, report: Report, now_s: float) -> None:
         if reader.window is not None and reader.report == report:
             return
         tick, window = report.ticks[0], self._window
@@ -221,12 +221,12 @@ class Aligner:
         is_within = self._begin <= tick <= window.end and not window.has_barrier
         if reader.is_skipped:
             reader.window = Window(self._horizon - 1, is_behind=True)
-        elif is_within and not self._is_earlier_waiting():
+        elif is_within and not self._has_earlier_waiter():
             reader.window = Window(window.end, is_behind=self._is_behind(tick))
         if reader.window is not None:
             reader.state = "working"
 
-    def _advance(self, now_s: float, records: int) -> None:
+    def _advance_window(self, now_s: float, records: int) -> None:
         """Skip workers that have timed out, and open the next time window if all others are ready."""
         assert self._rules is not None  # noqa: S101  # a reader has joined
         timeout_s = self._rules.timeout_s
@@ -241,7 +241,7 @@ class Aligner:
             if is_silent or (is_urgent and _holds_back(reader, first)):
                 reader.is_skipped, reader.must_read = True, False
                 self.version += 1
-        if self._is_reading():
+        if self._is_any_worker_reading():
             return
         if self._window.has_barrier and self._horizon < self._window.end:
             self._horizon, self._blocked_s = self._window.end, None
@@ -253,14 +253,17 @@ class Aligner:
             return
         joined = sum(len(reader.partitions) for reader in self._readers.values())
         if joined >= self._awaited_partitions or is_overdue:
-            self._open(waiting, self._rules, records)
+            self._open_window(waiting, self._rules, records)
 
-    def _open(self, waiting: list[_Reader], rules: Membership, records: int) -> None:
+    def _open_window(self, waiting: list[_WorkerState], rules: Membership, records: int) -> None:
         reports = [reader.report for reader in waiting if reader.report is not None]
         begin = min(report.ticks[0] for report in reports)
         end = min(report.fits_until for report in reports)
         if rules.batch_size is not None:
-            end = min(end, _tick_after(reports, _budget(rules.batch_size, records, len(reports))))
+            end = min(
+                end,
+                _tick_after(reports, _in_flight_budget(rules.batch_size, records, len(reports))),
+            )
         if rules.drift_ticks is None:
             end = min(end, max(begin + _LONGEST_TICKS, _tick_after(reports, _FIRST_WINDOW)))
         end = max(end, begin + (rules.drift_ticks or 0))
@@ -276,13 +279,13 @@ class Aligner:
             self._horizon = max(self._horizon, end)
         self.version += 1
 
-    def _is_reading(self) -> bool:
+    def _is_any_worker_reading(self) -> bool:
         return any(reader.must_read for reader in self._readers.values())
 
     def _is_behind(self, tick: int) -> bool:
         return tick < self._horizon
 
-    def _is_earlier_waiting(self) -> bool:
+    def _has_earlier_waiter(self) -> bool:
         return any(
             reader.state == "waiting" and reader.tick is not None and reader.tick < self._begin
             for reader in self._readers.values()
@@ -290,13 +293,13 @@ class Aligner:
         )
 
 
-def _budget(batch_size: int, records: int, workers: int) -> float:
+def _in_flight_budget(batch_size: int, records: int, workers: int) -> float:
     """Return how many examples all workers together may have in flight."""
     usual = max(batch_size, records * _WINDOW_SHARE, _SMALLEST_BATCH * workers)
     return min(usual, max(_FIRST_WINDOW, records * _FIRST_SHARE))
 
 
-def _holds_back(reader: _Reader, waiting: _Reader | None) -> bool:
+def _holds_back(reader: _WorkerState, waiting: _WorkerState | None) -> bool:
     """Return whether the worker `reader` is behind the worker `waiting` in event time."""
     if waiting is None or waiting.tick is None or reader.state == "idle":
         return False

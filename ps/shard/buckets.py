@@ -9,7 +9,7 @@ import numpy as np
 import xxhash
 
 from trilith.base.errors import SpecError
-from trilith.ps.dense.slices import Slice, is_sliced, slice_of
+from trilith.ps.dense.slices import Slice, is_sliced, parse_slice_key
 from trilith.ps.kernels.routing import BUCKETS, fill_buckets
 
 if TYPE_CHECKING:
@@ -22,17 +22,17 @@ if TYPE_CHECKING:
 MAX_SHARDS = BUCKETS
 
 
-def bucket_of(fids: U64) -> U16:
+def fid_buckets(fids: U64) -> U16:
     """Return each feature ID's bucket, the top 10 bits of its hash: uint64[n] -> uint16[n]."""
     buckets = np.empty(fids.shape[0], dtype=np.uint16)
     fill_buckets(np.ascontiguousarray(fids), buckets)
     return buckets
 
 
-def bucket_of_name(name: str) -> int:
+def dense_name_bucket(name: str) -> int:
     """Return the bucket of a dense variable's name, so that variables are sharded like feature IDs."""
     fids = np.array([xxhash.xxh3_64_intdigest(name.encode())], dtype=np.uint64)
-    return int(bucket_of(fids)[0])
+    return int(fid_buckets(fids)[0])
 
 
 def even_shard_map(shards: int) -> U16:
@@ -49,8 +49,8 @@ def even_shard_map(shards: int) -> U16:
 
 def dense_owner(key: str, shard_map: U16) -> int:
     """Return the shard that holds a dense variable, or a slice of one."""
-    found = slice_of(key)
-    return int(shard_map[bucket_of_name(key)]) if found is None else found.shard
+    found = parse_slice_key(key)
+    return int(shard_map[dense_name_bucket(key)]) if found is None else found.shard
 
 
 def specs_by_shard(whole: ShardSpec, shards: int) -> tuple[ShardSpec, ...]:
@@ -61,12 +61,12 @@ def specs_by_shard(whole: ShardSpec, shards: int) -> tuple[ShardSpec, ...]:
     shard_map = even_shard_map(shards)
     dense: list[list[DenseSpec]] = [[] for _ in range(shards)]
     for variable in whole.dense:
-        for piece in _sliced(variable, shards):
+        for piece in _slice_dense_spec(variable, shards):
             dense[dense_owner(piece.key, shard_map)].append(piece)
     return tuple(replace(whole, dense=tuple(own), shard=number) for number, own in enumerate(dense))
 
 
-def _sliced(variable: DenseSpec, shards: int) -> Iterator[DenseSpec]:
+def _slice_dense_spec(variable: DenseSpec, shards: int) -> Iterator[DenseSpec]:
     if shards > 1 and is_sliced(variable.size, variable.optimizer):
         for shard in range(shards):
             yield replace(variable, held=Slice(variable.name, variable.shape, shard, shards))

@@ -14,20 +14,20 @@ import numpy as np
 
 from trilith.base.arrays import for_kernel
 from trilith.ps.messages import RowGradients
-from trilith.ps.state.kernels.delay import compensate, project
+from trilith.ps.state.kernels.delay import compensate, write_dot_products
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
 
 
-def projections(grads: F32, rows: F32) -> F32:
+def row_dot_products(grads: F32, rows: F32) -> F32:
     """Return the dot product of each gradient and its row: float32[n] from two float32[n, width]."""
     found, flat = np.empty(len(grads), np.float32), for_kernel(rows).reshape(grads.size)
-    project(for_kernel(grads).ravel(), flat, grads.shape[1], found)
+    write_dot_products(for_kernel(grads).ravel(), flat, grads.shape[1], found)
     return found
 
 
-def compensated(gradients: RowGradients, rows: F32, fields: int) -> RowGradients:
+def compensate_stale(gradients: RowGradients, rows: F32, fields: int) -> RowGradients:
     """Correct stale gradients for the change in their embeddings since the worker read them.
 
     rows: The current embeddings, which this function overwrites. Call Table.check() on the gradients first.
@@ -43,4 +43,4 @@ def compensated(gradients: RowGradients, rows: F32, fields: int) -> RowGradients
 def warm_up_compensation() -> None:
     """Compile or load the kernels."""
     rows, counts = np.ones((1, 1), np.float32), np.ones(1, np.uint32)
-    compensate(rows[0], rows[0], 1, counts, projections(rows, rows), 1)
+    compensate(rows[0], rows[0], 1, counts, row_dot_products(rows, rows), 1)

@@ -18,7 +18,7 @@ HAD, DRAWN = "@had", "@drawn"
 EXTREMES = "labels.extremes"
 
 
-def digest_of(base: Block) -> str:
+def shard_digest(base: Block) -> str:
     """Return a hex digest of a shard's rows, admission filters, dense variables, offsets and event time.
 
     Row order, model version numbers, fencing tokens and counters are ignored. Only the sum of the stream

@@ -37,7 +37,7 @@ class TrainedRows(Protocol):
 
     spec: TableSpec
 
-    def learn_examples(
+    def train_examples(
         self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int
     ) -> F32: ...
 
@@ -78,7 +78,7 @@ def check_optimizer(table: Table, examples: ExamplePush) -> None:
         )
 
 
-def learn_checked(
+def train_on_examples(
     table: TrainedRows,
     dense: DenseStore,
     examples: ExamplePush,
@@ -89,7 +89,7 @@ def learn_checked(
 ) -> F32:
     """Train on the examples, and return the probabilities predicted before each update, float32[n].
 
-    Call check_optimizer() and Table.check_room() first. See DenseStore.apply for `version`. Raises ShapeError
+    Call check_optimizer() and Table.check_capacity() first. See DenseStore.apply for `version`. Raises ShapeError
     or NonFiniteGradientError before any state changes.
     """
     check_examples(table.spec, examples)
@@ -105,15 +105,15 @@ def learn_checked(
         if given is not None:
             check_gradient(name, given)
     dense.check(examples.statistics)
-    variable = dense.lend(examples.dense)
+    variable = dense.kernel_args(examples.dense)
     if examples.inputs.shape != (examples.labels.size, variable[0].size - 1):
         raise ShapeError(
             f"the dense inputs have shape {list(examples.inputs.shape)}, but dense variable "
             f"{examples.dense!r} expects {examples.labels.size} x {variable[0].size - 1}"
         )
     filtered = isinstance(table.spec.optimizer, Kalman)
-    beside = _beside(dense, examples) if filtered else NO_KALMAN_STATE
-    probabilities = table.learn_examples(examples, variable, beside, now_s=now_s, salt=salt)
+    beside = _read_kalman_state(dense, examples) if filtered else NO_KALMAN_STATE
+    probabilities = table.train_examples(examples, variable, beside, now_s=now_s, salt=salt)
     if examples.vectors is not None:
         table.update(examples.vectors, now_s=now_s)
     dense.apply(examples.statistics, examples.origin, version)
@@ -138,7 +138,7 @@ class ShardSteps:
     ) -> None:
         self._table, self._dense, self._progress, self._budget = table, dense, progress, budget
         self._stepper = ExampleStepper(
-            table, example, dense.lend(example.dense), _beside(dense, example)
+            table, example, dense.kernel_args(example.dense), _read_kalman_state(dense, example)
         )
         self.predict, self.apply = self._stepper.predict, dense.apply
 
@@ -149,19 +149,19 @@ class ShardSteps:
 
     def dense_state(self, name: str) -> F32:
         """Return a view of a dense variable's optimizer state."""
-        spec, words, _ = self._dense.lend(name)
+        spec, words, _ = self._dense.kernel_args(name)
         return words[spec.size :]
 
     def dense_weights(self, name: str) -> F32:
         """Return a view of a dense variable's weights."""
-        spec, words, _ = self._dense.lend(name)
+        spec, words, _ = self._dense.kernel_args(name)
         return words[: spec.size].reshape(spec.shape)
 
-    def learn(self, event_ts_us: int, statistics: Mapping[str, F32] | None = None) -> float:
+    def train_one(self, event_ts_us: int, statistics: Mapping[str, F32] | None = None) -> float:
         """Train on the example, and return its prediction before that. Raises TableFullError."""
         progress = self._progress
         self._budget.before_push()
-        prediction = self._stepper.learn(progress.now_s(event_ts_us), progress.salt())
+        prediction = self._stepper.train_one(progress.now_s(event_ts_us), progress.salt())
         self._budget.after_push()
         if statistics:
             self._dense.apply(statistics)
@@ -177,10 +177,10 @@ class ShardSteps:
         self._table.expire(now_s=self._progress.now_s(0), budget_rows=_SCANNED_ROWS * count)
 
 
-def _beside(dense: DenseStore, examples: ExamplePush) -> KalmanState:
+def _read_kalman_state(dense: DenseStore, examples: ExamplePush) -> KalmanState:
     """Return the Kalman filter state that is kept in dense variables. Raises ShapeError if it is incomplete."""
     fields = examples.fields
-    gains = dense.lend(GAINS)[1][2:]  # the first gain belongs to no field
+    gains = dense.kernel_args(GAINS)[1][2:]  # the first gain belongs to no field
     if gains.size != 2 * fields:
         raise ShapeError(
             f"the examples have {fields} fields, but dense variable {GAINS!r} has {gains.size // 2}"
@@ -191,5 +191,5 @@ def _beside(dense: DenseStore, examples: ExamplePush) -> KalmanState:
                 f"training on numeric labels needs the dense variable {examples.known!r}"
             )
         return NO_KALMAN_STATE._replace(gains=gains)
-    _, words, hyper = dense.lend(examples.known)
+    _, words, hyper = dense.kernel_args(examples.known)
     return KalmanState(words, gains, float(hyper[1]))

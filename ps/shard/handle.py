@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from trilith.base.arrays import F32, U64
-    from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
+    from trilith.ps.messages import ExamplePush, PulledWeights, Push, PushReceipt
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.shard.weights import ShardWeights
     from trilith.ps.stream import Positions
@@ -25,7 +25,7 @@ class PendingCall(Protocol[T_co]):
         ...
 
 
-class Done(PendingCall[T_co]):
+class CompletedCall(PendingCall[T_co]):
     """A call that has already completed."""
 
     __slots__ = ("_result",)
@@ -56,7 +56,7 @@ class ShardHandle(Protocol):
         """Apply one batch's gradients exactly once."""
         return self.begin_push(push).result()
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[PulledWeights]:
         """Start a pull of rows and, if `dense` is set, of the dense variables.
 
         With `dense`, the pull runs after the pushes that this handle has begun, and may raise their errors.
@@ -89,21 +89,21 @@ class ShardHandle(Protocol):
 class ExampleShard(ShardHandle, Protocol):
     """A shard in this process that can be trained one example at a time."""
 
-    def learn_examples(self, examples: ExamplePush) -> F32 | None: ...
+    def train_examples(self, examples: ExamplePush) -> F32 | None: ...
 
 
 @runtime_checkable
 class LendingShard(Protocol):
     """A shard in this process that gives its Shard to one caller at a time. Enter several in shard order."""
 
-    def lent(self) -> AbstractContextManager[Any]: ...
+    def borrow(self) -> AbstractContextManager[Any]: ...
 
 
 @runtime_checkable
 class BundlingShard(Protocol):
-    """A remote shard that may delay the requests after hold() until flush(), or until one is awaited."""
+    """A remote shard that may delay the requests after start_buffering() until flush(), or until one is awaited."""
 
-    def hold(self) -> None: ...
+    def start_buffering(self) -> None: ...
 
     def flush(self) -> None: ...
 
@@ -121,4 +121,4 @@ class AligningShard(Protocol):
 class WeightsShard(Protocol):
     """A shard in this process whose weights can be copied in a single call."""
 
-    def weights(self, most_rows: int) -> ShardWeights | None: ...
+    def copy_weights(self, most_rows: int) -> ShardWeights | None: ...

@@ -46,7 +46,7 @@ def new_header(
     )
 
 
-def filter_deltas(
+def collect_filter_deltas(
     tables: Tables, take: Callable[[AdmissionFilter], FilterDelta | None]
 ) -> dict[str, FilterDelta]:
     """Call `take` on each table's admission filter, and return the results that are not None, by table."""
@@ -63,7 +63,7 @@ def check_origin(spec: ShardSpec, block: Block) -> None:
         )
 
 
-def is_next(block: Block, progress: Progress, tables: Tables) -> bool:
+def is_next_block(block: Block, progress: Progress, tables: Tables) -> bool:
     """Return True if a model update is the next one for this shard, and False if it was already applied.
 
     Raises ForeignBlockError or BlockGapError if the update is out of sequence, and SpecError if it is a full
@@ -82,18 +82,18 @@ def is_next(block: Block, progress: Progress, tables: Tables) -> bool:
             raise SpecError(
                 "a base snapshot can be applied only to an empty shard; create a new shard"
             )
-    elif block.follows != progress.cursor and progress.epoch > 0:
+    elif block.previous_cursor != progress.cursor and progress.epoch > 0:
         if not same:
             # A restored shard may be behind its reader, so the reader needs a full base block.
             raise ForeignBlockError(
                 f"a model update from leader generation {block.generation} follows version "
-                f"{block.follows.epoch} of generation {block.follows.generation}, but this reader has "
+                f"{block.previous_cursor.epoch} of generation {block.previous_cursor.generation}, but this reader has "
                 f"version {progress.epoch} of generation {progress.generation}; reload from a base "
                 "snapshot"
             )
-        raise BlockGapError(block.shard, progress.epoch + 1, block.follows.epoch + 1)
-    elif block.follows.epoch != progress.epoch:
-        raise BlockGapError(block.shard, progress.epoch + 1, block.follows.epoch + 1)
+        raise BlockGapError(block.shard, progress.epoch + 1, block.previous_cursor.epoch + 1)
+    elif block.previous_cursor.epoch != progress.epoch:
+        raise BlockGapError(block.shard, progress.epoch + 1, block.previous_cursor.epoch + 1)
     return True
 
 
@@ -104,7 +104,7 @@ def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseS
         tables[name].admission.apply(change, replace=block.base)
     for name, counter in block.counters.items():
         tables[name].restore_counters(counter)
-    progress.follow(block)
+    progress.update_from_block(block)
     now_s = progress.now_s(block.event_ts_us)
     for table in tables.values():
         # Use set_clock(), not advance_clock(), because a rollback moves the event time backward.
@@ -113,7 +113,7 @@ def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseS
 
 def check_weights(spec: ShardSpec, block: Block) -> Block:
     """Return a shard's block. Raises NonFiniteWeightsError if a trained weight is NaN or infinite."""
-    trained = {table.name for table in spec.tables if not table.is_state}
+    trained = {table.name for table in spec.tables if not table.is_state_table}
     found = [(name, delta.weights) for name, delta in block.tables.items() if name in trained]
     for name, weights in found + [(name, delta.weights) for name, delta in block.dense.items()]:
         if not np.isfinite(weights).all():

@@ -10,12 +10,12 @@ import numpy as np
 from trilith.base.errors import SpecError, UnknownTableError
 from trilith.base.units import format_duration
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
-from trilith.ps.block.row_order import first_rows, order_key
-from trilith.ps.features import named_settings
+from trilith.ps.block.row_order import first_rows_in_order, order_key
+from trilith.ps.features import prefix_feature_names
 from trilith.ps.kernels.layout import row_layout
-from trilith.ps.shard.buckets import bucket_of
+from trilith.ps.shard.buckets import fid_buckets
 from trilith.ps.state.counters import WindowedCounters, decode_counters
-from trilith.ps.state.names import decoded_names, name_tables_in
+from trilith.ps.state.names import decode_names, filter_name_tables
 from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 
 if TYPE_CHECKING:
@@ -40,8 +40,8 @@ def inspect_fid(shard: Shard, fid: int, table: str | None) -> list[InspectedRow]
 
     Raises UnknownTableError, or SpecError if no table has the slot.
     """
-    specs = _tables_of(shard, fid >> _SLOT_BITS, table)
-    return [_inspected_row(shard, spec, fid) for spec in specs]
+    specs = _matching_tables(shard, fid >> _SLOT_BITS, table)
+    return [_inspect_row(shard, spec, fid) for spec in specs]
 
 
 def inspect_slot(
@@ -52,7 +52,8 @@ def inspect_slot(
     This scans the whole table. Raises UnknownTableError, or SpecError if no table has the slot.
     """
     return [
-        _inspected_slot(shard, spec, slot, rows, order) for spec in _tables_of(shard, slot, table)
+        _inspect_table_slot(shard, spec, slot, rows, order)
+        for spec in _matching_tables(shard, slot, table)
     ]
 
 
@@ -71,14 +72,14 @@ def slot_settings(policy: SlotPolicy) -> str:
     return ", ".join(parts)
 
 
-def _tables_of(shard: Shard, slot: int, table: str | None) -> list[TableSpec]:
+def _matching_tables(shard: Shard, slot: int, table: str | None) -> list[TableSpec]:
     specs = shard.spec.tables
     if table is not None:
         found = [spec for spec in specs if spec.name == table]
         if not found:
             raise UnknownTableError(table, sorted(spec.name for spec in specs))
         return found
-    specs = tuple(spec for spec in specs if not spec.is_state)
+    specs = tuple(spec for spec in specs if not spec.is_state_table)
     found = [spec for spec in specs if any(policy.slot == slot for policy in spec.slots)]
     if not found:
         known = sorted({policy.slot for spec in specs for policy in spec.slots})
@@ -105,70 +106,74 @@ def _table_status(spec: TableSpec, shard: Shard) -> TableStatus:
         capacity_rows=spec.capacity_rows,
         **asdict(stats),
         slots={
-            policy.slot: named_settings(features, spec.name, policy.slot, slot_settings(policy))
+            policy.slot: prefix_feature_names(
+                features, spec.name, policy.slot, slot_settings(policy)
+            )
             for policy in spec.slots
         },
     )
 
 
-def _policy(spec: TableSpec, slot: int) -> SlotPolicy | None:
+def _find_slot_policy(spec: TableSpec, slot: int) -> SlotPolicy | None:
     return next((policy for policy in spec.slots if policy.slot == slot), None)
 
 
-def _inspected_row(shard: Shard, spec: TableSpec, fid: int) -> InspectedRow:
+def _inspect_row(shard: Shard, spec: TableSpec, fid: int) -> InspectedRow:
     fids = np.array([fid], dtype=np.uint64)
     table = shard.table(spec.name)
     row, slot = table.inspect(fid), fid >> _SLOT_BITS
-    policy = _policy(spec, slot)
+    policy = _find_slot_policy(spec, slot)
     ttl_s = None if policy is None else policy.ttl_s
     return InspectedRow(
         table=spec.name,
         fid=fid,
         slot=slot,
         shard=shard.spec.shard,
-        bucket=int(bucket_of(fids)[0]),
+        bucket=int(fid_buckets(fids)[0]),
         present=row is not None,
         last_seen_s=None if row is None else row.last_seen_s,
         expires_s=None if row is None or ttl_s is None else row.last_seen_s + ttl_s,
         weights=(table.pull(fids)[0] if row is None else row.weights).tolist(),
         state=[] if row is None else row.state.tolist(),
-        occurrences=table.admission.count(fid),
-        name=_name_of(shard, fid),
-        counted=_counted_of(shard, fid),
+        occurrences=table.admission.estimate_count(fid),
+        name=_lookup_id_name(shard, fid),
+        counted=_describe_counters(shard, fid),
     )
 
 
-def _name_of(shard: Shard, fid: int) -> str | None:
-    if not name_tables_in(table.name for table in shard.spec.tables):
+def _lookup_id_name(shard: Shard, fid: int) -> str | None:
+    if not filter_name_tables(table.name for table in shard.spec.tables):
         return None
-    [name], _ = decoded_names(
+    [name], _ = decode_names(
         np.array([fid], np.uint64), lambda table, fids: shard.table(table).pull(fids)
     )
     return name or None
 
 
-def _counted_of(shard: Shard, fid: int) -> str | None:
+def _describe_counters(shard: Shard, fid: int) -> str | None:
     for spec in shard.spec.tables:
         if isinstance(spec.rule, WindowedCounters) and (row := shard.table(spec.name).inspect(fid)):
             now_s = shard.stats().event_ts_us // 1_000_000
             found = decode_counters(spec.rule, row.weights[None, :], shard.spec.features, now_s)
-            return found.in_words(0, now_s)
+            return found.describe_row(0, now_s)
     return None
 
 
-def _inspected_slot(
+def _inspect_table_slot(
     shard: Shard, spec: TableSpec, slot: int, rows: int, order: RowOrder
 ) -> InspectedSlot:
-    policy = _policy(spec, slot)
+    policy = _find_slot_policy(spec, slot)
     stored = shard.table(spec.name).export()
     here = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
     seen_s = stored.last_seen_s[here]
-    first = stored.fids[first_rows(stored, here, order, rows)].tolist() if here.size else []
-    examples = [_inspected_row(shard, spec, fid) for fid in first]
+    first = (
+        stored.fids[first_rows_in_order(stored, here, order, rows)].tolist() if here.size else []
+    )
+    examples = [_inspect_row(shard, spec, fid) for fid in first]
     return InspectedSlot(
         table=spec.name,
         slot=slot,
-        settings=named_settings(
+        settings=prefix_feature_names(
             shard.spec.features,
             spec.name,
             slot,

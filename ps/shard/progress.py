@@ -62,7 +62,7 @@ class Progress:
             owner = self.owners.get(span.partition, generation)
             if generation < owner:
                 raise StaleGenerationError(span.partition, owner, generation)
-        is_next = [*map(self._is_next, spans)]
+        is_next = [*map(self._is_next_span, spans)]
         if True in is_next and False in is_next:
             repeated = spans[is_next.index(False)]
             raise PositionGapError(
@@ -73,7 +73,7 @@ class Progress:
             )
         return True not in is_next
 
-    def _is_next(self, span: Span) -> bool:
+    def _is_next_span(self, span: Span) -> bool:
         """Return True if a batch's offsets come next, or False if already applied. Raises on a gap."""
         reached = self.positions.get(span.partition)
         if reached is None or span.begin == reached < span.end:
@@ -110,7 +110,7 @@ class Progress:
         self.epoch = before.epoch + 1 if epoch is None else epoch
         return self.follows or (before if self.epoch > before.epoch + 1 else None)
 
-    def follow(self, block: Block) -> None:
+    def update_from_block(self, block: Block) -> None:
         """Copy the training progress from a model update that the shard's leader published."""
         self.generation = block.generation
         self.epoch = block.epoch

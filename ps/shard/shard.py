@@ -15,19 +15,19 @@ from trilith.base.errors import SealInProgressError, SpecError, UnknownTableErro
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.gradients import check_gradient
-from trilith.ps.messages import WITH_STATE, Pulled, PushReceipt, ShardStats
+from trilith.ps.messages import WITH_STATE, PulledWeights, PushReceipt, ShardStats
 from trilith.ps.optimizers.kalman import LINEAR
-from trilith.ps.shard.alignment import Trained
-from trilith.ps.shard.delay import compensated
-from trilith.ps.shard.digest import digest_of
-from trilith.ps.shard.example_push import ShardSteps, check_optimizer, learn_checked
-from trilith.ps.shard.handle import Done
+from trilith.ps.shard.alignment import TrainedProgress
+from trilith.ps.shard.delay import compensate_stale
+from trilith.ps.shard.digest import shard_digest
+from trilith.ps.shard.example_push import ShardSteps, check_optimizer, train_on_examples
+from trilith.ps.shard.handle import CompletedCall
 from trilith.ps.shard.headers import (
     apply_header,
     check_origin,
     check_weights,
-    filter_deltas,
-    is_next,
+    collect_filter_deltas,
+    is_next_block,
     new_header,
 )
 from trilith.ps.shard.progress import Progress
@@ -71,7 +71,7 @@ class Shard:
         self.budget = MemoryBudget(self._tables.values(), spec.memory_bytes, evicts=spec.evicts)
         self._dense = DenseStore(spec.dense, spec.seed)
         self._progress = Progress(generation)
-        self._sealing: Block | None = None
+        self._sealing_block: Block | None = None
         # The moving average of the number of pushes between a batch's pull and its push. Not saved.
         self.gradient_delay = 0.0
 
@@ -81,9 +81,9 @@ class Shard:
         return self._progress.cursor
 
     @property
-    def trained(self) -> Trained:
+    def trained(self) -> TrainedProgress:
         """The number of records trained on and the latest event time. Safe to read during a push."""
-        return Trained(self._progress.records, self._progress.event_ts_us)
+        return TrainedProgress(self._progress.records, self._progress.event_ts_us)
 
     @property
     def dense(self) -> DenseStore:
@@ -106,7 +106,7 @@ class Shard:
 
     def pull_dense(self) -> dict[str, F32]:
         """Return copies of the dense variables."""
-        return self._dense.values()
+        return self._dense.copy_weights()
 
     def positions(self) -> Positions:
         """Return the offset of the first record not yet trained on, for each stream partition."""
@@ -122,7 +122,7 @@ class Shard:
         Raises StaleGenerationError, PositionGapError, UnknownTableError, ShapeError, NonFiniteGradientError or
         TableFullError, and then leaves the shard unchanged.
         """
-        if self._is_repeat(push):
+        if self._skip_if_duplicate(push):
             return PushReceipt(applied=False)
         now_s, trained = self.now_s(push.event_ts_us), {}
         for key, gradients in push.rows.items():
@@ -139,7 +139,7 @@ class Shard:
         created = rejected = fids = 0
         for key, given in sorted(push.rows.items()):
             name = key.removesuffix(WITH_STATE)
-            gradients = self._current(name, given, push.origin) if key == name else given
+            gradients = self._compensate(name, given, push.origin) if key == name else given
             made, turned_away = self._tables[name].push(gradients, now_s=now_s, salt=salt)
             created += made
             rejected += turned_away
@@ -148,20 +148,22 @@ class Shard:
         self.finish_push(push, fids)
         return PushReceipt(applied=True, rows_created=created, rows_rejected=rejected)
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Done[Pulled]:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> CompletedCall[PulledWeights]:
         """Pull rows, and dense variables if `dense` is set, synchronously."""
         variables = self.pull_dense() if dense else {}
         if LINEAR in variables and any(key.endswith(WITH_STATE) for key in fids):
-            variables[LINEAR + WITH_STATE] = self._dense.words(LINEAR).copy()
-        return Done(Pulled(self.pull(fids), variables, (self._progress.pushes_applied,)))
+            variables[LINEAR + WITH_STATE] = self._dense.storage_view(LINEAR).copy()
+        return CompletedCall(
+            PulledWeights(self.pull(fids), variables, (self._progress.pushes_applied,))
+        )
 
-    def begin_push(self, push: Push) -> Done[PushReceipt]:
-        return Done(self.push(push))
+    def begin_push(self, push: Push) -> CompletedCall[PushReceipt]:
+        return CompletedCall(self.push(push))
 
     def close(self) -> None:
         """Do nothing, because an in-process shard has no connection to close."""
 
-    def learn_examples(self, examples: ExamplePush) -> F32 | None:
+    def train_examples(self, examples: ExamplePush) -> F32 | None:
         """Train on a batch one example at a time, and return each example's prediction before its update.
 
         Returns float32[n], or None if the batch was already applied. Raises the errors of push(), or
@@ -169,17 +171,17 @@ class Shard:
         """
         table = self.table(examples.table)
         check_optimizer(table, examples)
-        if self._is_repeat(examples):
+        if self._skip_if_duplicate(examples):
             return None
         now_s = self.now_s(examples.event_ts_us)
-        table.check_room(examples.fids, now_s=now_s)
+        table.check_capacity(examples.fids, now_s=now_s)
         self._check_state(examples, {examples.table: examples.fids})
         if examples.vectors is not None and examples.origin is not None:
             table.check(examples.vectors, now_s=now_s)
-            vectors = self._current(examples.table, examples.vectors, examples.origin)
+            vectors = self._compensate(examples.table, examples.vectors, examples.origin)
             examples = replace(examples, vectors=vectors)
         self.budget.before_push()
-        probabilities = learn_checked(
+        probabilities = train_on_examples(
             table,
             self._dense,
             examples,
@@ -190,7 +192,7 @@ class Shard:
         self.finish_push(examples, examples.fids.size)
         return probabilities
 
-    def lent(self) -> nullcontext[Shard]:
+    def borrow(self) -> nullcontext[Shard]:
         """Return a context that gives this shard, which has no lock (LendingShard)."""
         return nullcontext(self)
 
@@ -198,39 +200,41 @@ class Shard:
         """Return the shard's event time once it has a batch with this time."""
         return self._progress.now_s(event_ts_us)
 
-    def can_take(self, push: Push, table: str, new_rows: int) -> bool:
+    def can_accept_push(self, push: Push, table: str, new_rows: int) -> bool:
         """Return whether a batch comes next and fits into `table`. Raises as push() does for offsets and state."""
         if self._progress.is_applied(push.spans, push.generation):
             return False
         self._check_state(push, {})
         new_rows += push.state[table].fids.size if table in push.state else 0
         rows = self.table(table).rows
-        return len(rows) + new_rows <= rows.capacity_rows and self.budget.fill < 1
+        return len(rows) + new_rows <= rows.capacity_rows and self.budget.used_fraction < 1
 
     def _check_state(self, push: Push | ExamplePush, trained: Mapping[str, U64]) -> None:
         """Raise unless the state updates are valid, and their IDs fit together with each table's trained IDs."""
         for name, update in push.state.items():
             check_update((table := self.table(name)).spec, update)
             fids = np.append(update.fids, trained[name]) if name in trained else update.fids
-            table.check_room(fids, now_s=self.now_s(push.event_ts_us))
+            table.check_capacity(fids, now_s=self.now_s(push.event_ts_us))
 
-    def steps(self, example: ExamplePush) -> ShardSteps:
+    def begin_steps(self, example: ExamplePush) -> ShardSteps:
         """Begin a run of single examples, which costs far less than a push for each. Needs the Kalman optimizer."""
         return ShardSteps(
             self.table(example.table), self._dense, self._progress, self.budget, example
         )
 
-    def _current(self, table: str, gradients: RowGradients, origin: Origin | None) -> RowGradients:
+    def _compensate(
+        self, table: str, gradients: RowGradients, origin: Origin | None
+    ) -> RowGradients:
         """Correct the gradients for staleness if other pushes were applied since their weights were pulled."""
-        if origin is None or gradients.projections is None or not self._delay(origin):
+        if origin is None or gradients.projections is None or not self._pushes_since_pull(origin):
             return gradients
-        return compensated(gradients, self._tables[table].pull(gradients.fids), origin.fields)
+        return compensate_stale(gradients, self._tables[table].pull(gradients.fids), origin.fields)
 
-    def _delay(self, origin: Origin | None) -> int:
+    def _pushes_since_pull(self, origin: Origin | None) -> int:
         """Return how many pushes were applied since a pull."""
         return 0 if origin is None else max(self._progress.pushes_applied - origin.versions[0], 0)
 
-    def _is_repeat(self, push: Push | ExamplePush) -> bool:
+    def _skip_if_duplicate(self, push: Push | ExamplePush) -> bool:
         """Return whether a batch was already applied. If so, count it and store its fencing token."""
         if not self._progress.is_applied(push.spans, push.generation):
             return False
@@ -243,7 +247,9 @@ class Shard:
         now_s = self._progress.now_s(push.event_ts_us)
         if push.state:
             self._state.apply(push.state, now_s)
-        self.gradient_delay += _DELAY_RATE * (self._delay(push.origin) - self.gradient_delay)
+        self.gradient_delay += _DELAY_RATE * (
+            self._pushes_since_pull(push.origin) - self.gradient_delay
+        )
         self._progress.advance(push.spans, push.generation, push.event_ts_us, push.ingest_us)
         budget_rows = max(_EXPIRY_FLOOR_ROWS, _EXPIRY_ROWS_PER_FID * fids)
         for table in self._tables.values():
@@ -251,7 +257,7 @@ class Shard:
         self.budget.after_push()
         self._state.remove_orphans()
 
-    def forget_removals(self) -> None:
+    def clear_removals(self) -> None:
         """Clear the lists of removed IDs. Use this only if the shard publishes no model updates."""
         self._state.remove_orphans()
         for table in self._tables.values():
@@ -264,9 +270,9 @@ class Shard:
             for name, table in self._tables.items()
         }
 
-    def count_overdue(self, now_s: int) -> dict[str, int]:
+    def count_expired(self, now_s: int) -> dict[str, int]:
         """Return the number of expired rows that have not been removed yet, by table."""
-        return {name: table.count_overdue(now_s=now_s) for name, table in self._tables.items()}
+        return {name: table.count_expired(now_s=now_s) for name, table in self._tables.items()}
 
     def fence(self, owners: Mapping[str, int]) -> None:
         """Reject future gradient pushes from workers that have been replaced.
@@ -291,19 +297,19 @@ class Shard:
             (SpecError).
         Raises SealInProgressError if the previous version is still being gathered.
         """
-        if self._sealing is not None:
+        if self._sealing_block is not None:
             raise SealInProgressError(
-                f"shard {self.spec.shard}: model version {self._sealing.epoch} is still being gathered; "
+                f"shard {self.spec.shard}: model version {self._sealing_block.epoch} is still being gathered; "
                 "call gather() until it returns the changes"
             )
         progress = self._progress
         after = progress.begin_epoch(epoch)
         self._state.remove_orphans()
-        self._sealing = replace(
+        self._sealing_block = replace(
             new_header(self.spec, progress, self._tables, sealed_us, base=False),
             after=after,
             dense=self._dense.seal(),
-            filters=filter_deltas(self._tables, AdmissionFilter.delta),
+            filters=collect_filter_deltas(self._tables, AdmissionFilter.take_delta),
         )
         for table in self._tables.values():
             table.begin_seal()
@@ -315,7 +321,7 @@ class Shard:
         Returns the model update once it is complete, or else None. Raises SealInProgressError unless
         begin_seal() was called first.
         """
-        if self._sealing is None:
+        if self._sealing_block is None:
             raise SealInProgressError(
                 f"shard {self.spec.shard}: no model version is being sealed; call begin_seal() first"
             )
@@ -325,13 +331,13 @@ class Shard:
             if not table.gather(budget_rows):
                 return None
             budget_rows -= pending_rows
-        block, self._sealing = self._sealing, None
+        block, self._sealing_block = self._sealing_block, None
         return replace(block, tables={name: table.finish_seal() for name, table in tables})
 
     @property
     def is_sealing(self) -> bool:
         """Whether begin_seal() has created a model version whose changes gather() has not yet returned."""
-        return self._sealing is not None
+        return self._sealing_block is not None
 
     def export(self, sealed_us: int) -> Block:
         """Return a full snapshot of the shard, labeled with its latest finished model version.
@@ -340,24 +346,26 @@ class Shard:
         Expired rows that are not yet freed are included, because a rollback can revive them.
         Raises NonFiniteWeightsError.
         """
-        return check_weights(self.spec, self._export(sealed_us, with_overdue=True))
+        return check_weights(self.spec, self._export_block(sealed_us, with_overdue=True))
 
-    def _export(self, sealed_us: int, *, with_overdue: bool) -> Block:
+    def _export_block(self, sealed_us: int, *, with_overdue: bool) -> Block:
         tables = sorted(self._tables.items())
         rows = {name: table.export(with_overdue=with_overdue) for name, table in tables}
-        return replace(self.base_header(sealed_us), tables=rows)
+        return replace(self.snapshot_header(sealed_us), tables=rows)
 
-    def base_header(self, sealed_us: int) -> Block:
+    def snapshot_header(self, sealed_us: int) -> Block:
         """Return a full snapshot of the shard without its table rows."""
         return replace(
             new_header(self.spec, self._progress, self._tables, sealed_us, base=True),
             dense=self._dense.export(),
-            filters=filter_deltas(self._tables, AdmissionFilter.export),
+            filters=collect_filter_deltas(self._tables, AdmissionFilter.export),
         )
 
-    def weights(self, most_rows: int) -> ShardWeights | None:
+    def copy_weights(self, most_rows: int) -> ShardWeights | None:
         """Return a copy of the current weights, or None if the shard has more than most_rows rows."""
-        tables = {name: table for name, table in self._tables.items() if not table.spec.is_state}
+        tables = {
+            name: table for name, table in self._tables.items() if not table.spec.is_state_table
+        }
         if sum(map(len, tables.values())) > most_rows:
             return None
         rows = {name: table.export() for name, table in tables.items()}
@@ -385,21 +393,21 @@ class Shard:
             self.table(name).rows.commit_memory(n)
 
     def load(self, table: str, rows: TableDelta, *, fresh: bool = False) -> None:
-        """Load rows from a checkpoint's base snapshot or from one of its updates. Finish with adopt().
+        """Load rows from a checkpoint's base snapshot or from one of its updates. Finish with finish_restore().
 
         fresh: Whether all feature IDs are unique and new to the table.
         Raises UnknownTableError, ShapeError or TableFullError, and then loads no rows.
         """
         self.table(table).load(rows, fresh=fresh)
 
-    def adopt(self, head: Block) -> None:
+    def finish_restore(self, head: Block) -> None:
         """Finish a restore: load dense variables, admission filters, counters and stream offsets from `head`.
 
         State that `head` omits is kept. Raises ForeignBlockError, UnknownTableError or ShapeError, and then
         leaves the shard unchanged.
         """
         check_origin(self.spec, head)
-        self._check_fits(head)
+        self._check_block_fits(head)
         apply_header(head, self._progress, self._tables, self._dense)
 
     def apply(self, block: Block) -> bool:
@@ -409,17 +417,17 @@ class Shard:
         UnknownTableError or ShapeError, and then leaves the shard unchanged.
         """
         check_origin(self.spec, block)
-        if not is_next(block, self._progress, self._tables):
+        if not is_next_block(block, self._progress, self._tables):
             return False
         for name, change in block.tables.items():
             self.table(name).check_change(change)
-        self._check_fits(block)
+        self._check_block_fits(block)
         for name, change in block.tables.items():
             self._tables[name].load(change, fresh=block.base)
         apply_header(block, self._progress, self._tables, self._dense)
         return True
 
-    def _check_fits(self, block: Block) -> None:
+    def _check_block_fits(self, block: Block) -> None:
         self._dense.check_restore(block.dense)
         for name in (*block.filters, *block.counters):
             self.table(name)
@@ -454,7 +462,9 @@ class Shard:
         """
         earlier.fence(self.owners())
         head = replace(earlier.current_header(), dense=earlier._dense.export())
-        self.adopt(replace(head, epoch=self.cursor.epoch, generation=self.cursor.generation))
+        self.finish_restore(
+            replace(head, epoch=self.cursor.epoch, generation=self.cursor.generation)
+        )
         self._dense.mark_all()
         for name, table in self._tables.items():
             table.admission.rewind(earlier.table(name).admission)
@@ -476,5 +486,5 @@ class Shard:
         The hash ignores memory layout and expired rows. Shards with equal hashes train identically, except
         for eviction.
         """
-        whole = self._export(sealed_us=0, with_overdue=False)
-        return digest_of(replace(whole, tables=self._state.without_orphans(whole.tables)))
+        whole = self._export_block(sealed_us=0, with_overdue=False)
+        return shard_digest(replace(whole, tables=self._state.without_orphans(whole.tables)))

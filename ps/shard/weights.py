@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.dense.slices import join_weights
-from trilith.ps.messages import Pulled
+from trilith.ps.messages import PulledWeights
 from trilith.ps.table import Table
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ class ShardWeights:
     dense: Mapping[str, F32]
 
 
-class _Rows:
+class _IndexedRows:
     """One table's rows from all shards, indexed by feature ID."""
 
     def __init__(self, missing: Table, parts: Sequence[tuple[U64, F32]]) -> None:
@@ -56,17 +56,17 @@ class FrozenWeights:
     def __init__(self, shards: Sequence[ShardWeights], empty: Mapping[str, Table]) -> None:
         """Combine the shards' weights. `empty` comes from empty_tables() and supplies values for unknown IDs."""
         self._tables = {
-            name: _Rows(table, [shard.tables[name] for shard in shards])
+            name: _IndexedRows(table, [shard.tables[name] for shard in shards])
             for name, table in empty.items()
         }
         self._dense = join_weights(
             {key: variable for shard in shards for key, variable in shard.dense.items()}
         )
 
-    def pull(self, fids: Mapping[str, U64]) -> Pulled:
+    def pull(self, fids: Mapping[str, U64]) -> PulledWeights:
         """Return all dense variables, and a copy of the rows for each table's feature IDs."""
         rows = {name: self._tables[name].pull(wanted) for name, wanted in fids.items()}
-        return Pulled(rows, self._dense)
+        return PulledWeights(rows, self._dense)
 
 
 def empty_tables(spec: ShardSpec) -> dict[str, Table]:
@@ -74,5 +74,5 @@ def empty_tables(spec: ShardSpec) -> dict[str, Table]:
     return {
         table.name: Table(table, seed=spec.seed, with_state=False)
         for table in spec.tables
-        if not table.is_state
+        if not table.is_state_table
     }

@@ -14,7 +14,7 @@ import numpy as np
 
 from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
-from trilith.ps.merge_rules import MergeRule, words_of
+from trilith.ps.merge_rules import MergeRule, as_uint32
 from trilith.ps.state.event_order import ORDER_WORDS, TICK_S
 from trilith.ps.state.legacy import counter_settings
 
@@ -82,7 +82,7 @@ class WindowedCounters(MergeRule):
         return counter_layout(self.outcomes, len(self.windows_s), len(self.numbers), has_marks=True)
 
     @cached_property
-    def panes(self) -> I64:
+    def window_ticks(self) -> I64:
         """The length of each sliding window, as a number of two-second time buckets."""
         return np.array(self.windows_s, np.int64) // TICK_S
 
@@ -90,7 +90,10 @@ class WindowedCounters(MergeRule):
         from trilith.ps.kernels.counters import add_counters
 
         add_counters(
-            words_of(rows), words_of(np.ascontiguousarray(updates)), self.layout, self.panes
+            as_uint32(rows),
+            as_uint32(np.ascontiguousarray(updates)),
+            self.layout,
+            self.window_ticks,
         )
         return rows
 
@@ -117,7 +120,7 @@ class CounterValues:
     counts: F64
     means: F64
 
-    def in_words(self, row: int, now_s: int) -> str:
+    def describe_row(self, row: int, now_s: int) -> str:
         """Describe one ID's counts, means and age in a line."""
         parts = []
         for outcome, name in enumerate(self.outcomes):
@@ -133,11 +136,13 @@ class CounterValues:
             known = [f"{mean:.4g} in {format_duration(s)}" for mean, s in means if mean == mean]
             parts.append(f"mean {name} {', '.join(known) or 'not known'}")
         first, last = int(self.first_s[row]), int(self.last_s[row, 0])
-        parts.append(f"first seen {_span(now_s - first)} ago, last {_span(now_s - last)} ago")
+        parts.append(
+            f"first seen {_format_duration(now_s - first)} ago, last {_format_duration(now_s - last)} ago"
+        )
         return "; ".join(parts)
 
 
-def parts_of(numbers: F64) -> U32:
+def encode_parts(numbers: F64) -> U32:
     """Encode numbers as a count of 1 and a fixed-point sum, uint32[..., PARTS]. NaN becomes zeros.
 
     Magnitudes must not exceed LARGEST_NUMBER. Values are rounded to multiples of 2^-40.
@@ -164,13 +169,13 @@ def parts_of(numbers: F64) -> U32:
 
 def total_counts(rule: WindowedCounters, rows: F32) -> I64:
     """Return undecayed counts, int64[n, windows, outcomes]. They are exact if the stream fits in the window."""
-    totals: I64 = _cells(rule, rows.view(np.uint32))[:, :, : rule.outcomes].sum(
+    totals: I64 = _window_cells(rule, rows.view(np.uint32))[:, :, : rule.outcomes].sum(
         axis=-1, dtype=np.int64
     )
     return totals
 
 
-def _cells(rule: WindowedCounters, words: U32 | I64) -> I64:
+def _window_cells(rule: WindowedCounters, words: U32 | I64) -> I64:
     """Return the counts and sums of each window's two panes, int64[n, windows, cells, 2]."""
     cells = words[:, TIMES + rule.outcomes + 2 : rule.width - ORDER_WORDS].astype(np.int64)
     pairs = rule.outcomes + PARTS * len(rule.numbers)
@@ -183,9 +188,9 @@ def decode_counters(
     """Decode rows as of an event time. The stored `features` provide the label names."""
     n_outcomes, windows_s, numbers = rule.outcomes, rule.windows_s, rule.numbers
     words = np.ascontiguousarray(rows, np.float32).view(np.uint32).astype(np.int64)
-    cells = _cells(rule, words)
+    cells = _window_cells(rule, words)
     last = words[:, LAST, np.newaxis]
-    panes = rule.panes
+    panes = rule.window_ticks
     tick = np.maximum(now_s // TICK_S + 1, last)
     behind = (tick - 1) // panes - (last - 1) // panes
     left = 1.0 - (tick - 1) % panes / panes
@@ -203,16 +208,16 @@ def decode_counters(
     times = words[:, TIMES : TIMES + n_outcomes]
     return CounterValues(
         windows_s=windows_s,
-        outcomes=_outcomes(features or (), n_outcomes),
+        outcomes=_outcome_names(features or (), n_outcomes),
         numbers=numbers,
         first_s=np.where(first > 0, (first - 1) * TICK_S, -1),
         last_s=np.where(times > 0, (times - 1) * TICK_S, -1),
         counts=counts,
-        means=_means(cells[:, :, n_outcomes:], shares),
+        means=_decode_means(cells[:, :, n_outcomes:], shares),
     )
 
 
-def _means(cells: I64, shares: F64) -> F64:
+def _decode_means(cells: I64, shares: F64) -> F64:
     """Compute means from encoded counts and sums, int64[n, windows, PARTS * numbers, 2]."""
     parts = cells.reshape(*cells.shape[:2], -1, PARTS, 2)
     sizes = 2.0 ** (PART_BITS * np.arange(PARTS))[:, np.newaxis]
@@ -225,7 +230,7 @@ def _means(cells: I64, shares: F64) -> F64:
     return np.where(n > 0, total * 2.0**-FRACTION_BITS / np.where(n > 0, n, 1.0), np.nan)
 
 
-def _outcomes(features: Features, count: int) -> tuple[str, ...]:
+def _outcome_names(features: Features, count: int) -> tuple[str, ...]:
     """Recover the outcome names from input names such as "item click rate 1h rank"."""
     found = ["views"]
     for feature in features:
@@ -245,7 +250,7 @@ def _outcomes(features: Features, count: int) -> tuple[str, ...]:
     return tuple([*found, *labels][:count])
 
 
-def _span(seconds: int) -> str:
+def _format_duration(seconds: int) -> str:
     whole = max(seconds, 0)
     size, unit = next(((size, unit) for size, unit in _UNITS if whole >= size), _UNITS[-1])
     return f"{whole // size} {unit}"

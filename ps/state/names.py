@@ -36,44 +36,44 @@ MOST_NAME_BYTES = sum(_WIDTHS.values()) * _FLOAT_BYTES - len(_END)
 _CUT = "…"
 
 
-def name_tables(ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
+def name_table_specs(ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
     """Return the specs of the state tables that store the original strings of feature IDs.
 
     ttl_s: For each slot, how long a string is kept after its ID was last seen. None keeps it as long as the
         embedding.
     """
-    from trilith.ps.state.tables import state_table
+    from trilith.ps.state.tables import state_spec
 
-    first, *others = (state_table(*entry, AttachToEmbedding(), ttl_s) for entry in _WIDTHS.items())
+    first, *others = (state_spec(*entry, AttachToEmbedding(), ttl_s) for entry in _WIDTHS.items())
     return [first, *(replace(t, on_full="evict") for t in others)]
 
 
-def name_tables_in(tables: Iterable[str]) -> list[str]:
+def filter_name_tables(tables: Iterable[str]) -> list[str]:
     """Return the given tables that store the original strings of feature IDs."""
     return [table for table in tables if table in _WIDTHS]
 
 
-def encoded_names(fids: U64, names: npt.NDArray[np.object_]) -> dict[str, tuple[U64, F32]]:
+def encode_names(fids: U64, names: npt.NDArray[np.object_]) -> dict[str, tuple[U64, F32]]:
     """Encode n UTF-8 names as rows, and return the feature IDs and rows for each name table that is needed."""
     texts: list[bytes] = names.tolist()
     if b"\0" in b"".join(texts):
         texts = [text.replace(b"\0", _NUL) for text in texts]
-    found = {_FIRST: (fids, _rows(texts, _WIDTHS[_FIRST]))}
-    places = np.flatnonzero(_bytes(found[_FIRST][1][:, -1:])[:, -1])
+    found = {_FIRST: (fids, _bytes_to_rows(texts, _WIDTHS[_FIRST]))}
+    places = np.flatnonzero(_rows_to_bytes(found[_FIRST][1][:, -1:])[:, -1])
     rests = {at: texts[at][_FIRST_BYTES:] + _END for at in places.tolist()}
     for table in _CONTINUATIONS:
         if not rests:
             break
-        found[table] = fids[[*rests]], _rows([*rests.values()], _WIDTHS[table])
+        found[table] = fids[[*rests]], _bytes_to_rows([*rests.values()], _WIDTHS[table])
         size = _WIDTHS[table] * _FLOAT_BYTES
         rests = {at: rest[size:] for at, rest in rests.items() if len(rest) > size}
     return found
 
 
-def have_whole_names(fids: U64, read: ReadRows) -> Bool:
+def untruncated_name_mask(fids: U64, read: ReadRows) -> Bool:
     """Return a mask of the feature IDs whose original string is stored without truncation."""
     whole = np.zeros(len(fids), np.bool_)
-    for table, places, raw in _parts(fids, read):
+    for table, places, raw in _iter_name_parts(fids, read):
         if table == _FIRST:
             whole = (raw[:, 0] != 0) & (raw[:, -1] == 0)
         else:
@@ -86,13 +86,13 @@ def has_overlong_name(fids: U64, read: ReadRows) -> bool:
     return bool(read(_CONTINUATIONS[-1], fids)[:, -1].any())
 
 
-def decoded_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
+def decode_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
     """Return each feature ID's original string, and whether it is complete.
 
     A missing string is empty, and a truncated string ends in an ellipsis.
     """
     texts = [b""] * len(fids)
-    for _, places, raw in _parts(fids, read):
+    for _, places, raw in _iter_name_parts(fids, read):
         for at, part in zip(
             places.tolist(), raw.view(f"S{raw.shape[1]}")[:, 0].tolist(), strict=True
         ):
@@ -105,10 +105,10 @@ def decoded_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
     ], whole
 
 
-def stored_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[str | None]:
+def read_checkpoint_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[str | None]:
     """Return each feature ID's original string, or None, from checkpoint rows sorted by ID."""
 
-    def read(table: str, wanted: U64) -> F32:
+    def read_rows(table: str, wanted: U64) -> F32:
         rows, stored = np.zeros((len(wanted), _WIDTHS[table]), np.float32), tables.get(table)
         if stored is not None and stored.fids.size:
             places = np.minimum(np.searchsorted(stored.fids, wanted), stored.fids.size - 1)
@@ -118,28 +118,28 @@ def stored_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[str | None
 
     if _FIRST not in tables:
         return [None] * len(fids)
-    return [name or None for name in decoded_names(fids, read)[0]]
+    return [name or None for name in decode_names(fids, read_rows)[0]]
 
 
-def _parts(fids: U64, read: ReadRows) -> Iterator[tuple[str, I64, U8]]:
+def _iter_name_parts(fids: U64, read: ReadRows) -> Iterator[tuple[str, I64, U8]]:
     """Yield each table of stored ID strings, the indexes of the strings that reach it, and their bytes."""
     places = np.arange(len(fids))
     for table in _WIDTHS:
         if not len(places):
             return
-        raw = _bytes(read(table, fids[places]))
+        raw = _rows_to_bytes(read(table, fids[places]))
         yield table, places, raw
         places = places[(raw[:, -1] != 0) & (raw[:, -1] != _END[0])]
 
 
-def _rows(texts: list[bytes], width: int) -> F32:
+def _bytes_to_rows(texts: list[bytes], width: int) -> F32:
     raw = np.array(texts, f"S{width * _FLOAT_BYTES}").view(np.uint8)
     words = np.zeros((len(texts), width, 4), np.uint8)
     words[:, :, :_FLOAT_BYTES] = raw.reshape(len(texts), width, _FLOAT_BYTES)
     return words.view("<u4")[:, :, 0].astype(np.float32)
 
 
-def _bytes(rows: F32) -> U8:
+def _rows_to_bytes(rows: F32) -> U8:
     """Unpack float32 rows, which store three bytes per float, into uint8[n, 3 * width]."""
     words = np.ascontiguousarray(rows, "<u4").view(np.uint8).reshape(*rows.shape, 4)
     return words[:, :, :_FLOAT_BYTES].copy().reshape(len(rows), rows.shape[1] * _FLOAT_BYTES)

@@ -24,7 +24,7 @@ _SLOT_BITS = np.uint64(48)
 _TTL_STEPS = 1_000
 
 
-def state_table(
+def state_spec(
     name: str, width: int, rule: MergeRule, ttl_s: Mapping[int, int | None]
 ) -> TableSpec:
     """Return the spec of a state table. `ttl_s` has the TTL of each slot, or None for no expiry."""
@@ -32,18 +32,18 @@ def state_table(
     return TableSpec(name, width, rule, slots=slots)
 
 
-def keep_embeddings(table: Table, fids: U64, now_s: int) -> None:
-    """Give IDs their initial embeddings if they have none, and renew their TTL. Call Table.check_room() first."""
+def ensure_embeddings(table: Table, fids: U64, now_s: int) -> None:
+    """Give IDs their initial embeddings if they have none, and renew their TTL. Call Table.check_capacity() first."""
     from trilith.ps.table.arrays import as_fids, scratch
-    from trilith.ps.table.kernels.keep import keep_rows
+    from trilith.ps.table.kernels.keep import ensure_and_touch_rows
 
     table.advance_clock(now_s)
-    rows, fids = table.rows, as_fids(fids[table.rows.accepted(fids)])
+    rows, fids = table.rows, as_fids(fids[table.rows.filter_writable(fids)])
     if table.spec.on_full == "error":
         rows.make_room(fids)
-    removed = rows.room_for_removals(rows.most_removals(fids.size))
+    removed = rows.reserve_removals(rows.max_removals(fids.size))
     given = fids, rows.clock_s, rows.epoch, rows.capacity_rows, removed
-    keep_rows(rows.arrays, rows.layout, rows.policies, *given, *scratch())
+    ensure_and_touch_rows(rows.arrays, rows.layout, rows.policies, *given, *scratch())
 
 
 def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
@@ -54,13 +54,13 @@ def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
 
     rows, limit = table.rows, cast("LabelCounts", table.spec.rule).max_rows
     rows.advance_clock(now_s)
-    taken = rows.accepted(fids)
+    taken = rows.filter_writable(fids)
     given = as_fids(fids[taken]), for_kernel(updates[taken]).reshape(-1), limit, rows.clock_s
-    removed = rows.room_for_removals(3 * fids.size)
+    removed = rows.reserve_removals(3 * fids.size)
     add_counts(rows.arrays, rows.layout, rows.policies, rows.epoch, *given, removed, *scratch())
 
 
-def _attach(table: Table, fids: U64, rows: F32, now_s: int) -> None:
+def _write_attached_rows(table: Table, fids: U64, rows: F32, now_s: int) -> None:
     """Write the rows that are new or whose TTL would end later. See AttachToEmbedding."""
     width, due = table.spec.width, ~table.contains(fids)
     seen_s = np.full(len(fids), now_s, np.uint32)
@@ -93,7 +93,7 @@ class StateTables:
         self._embeddings = {
             name: [np.uint64(policy.slot) for policy in table.spec.slots if policy.slot in slots]
             for name, table in sorted(tables.items())
-            if not table.spec.is_state
+            if not table.spec.is_state_table
         }
 
     def apply(self, updates: Mapping[str, StateUpdate], now_s: int) -> None:
@@ -101,7 +101,7 @@ class StateTables:
         # Names are attached to embeddings, so those come first.
         for name in self._embeddings:
             if name in updates:
-                keep_embeddings(self._tables[name], updates[name].fids, now_s)
+                ensure_embeddings(self._tables[name], updates[name].fids, now_s)
         for name, (fids, rows) in updates.items():
             if name in self._embeddings:
                 continue
@@ -110,10 +110,10 @@ class StateTables:
             assert isinstance(rule, MergeRule)  # noqa: S101  # check_update() has passed
             if name in self._attached:
                 due = self._has_embedding(fids)
-                _attach(table, fids[due], rows[due], now_s)
+                _write_attached_rows(table, fids[due], rows[due], now_s)
             elif isinstance(rule, LabelCounts):
                 add_label_counts(table, fids, rows, now_s)
-            elif (fids := fids[taken := table.rows.accepted(fids)]).size:
+            elif (fids := fids[taken := table.rows.filter_writable(fids)]).size:
                 rows = rows[taken]
                 if isinstance(rule, EntryRule):
                     fids, places = np.unique(fids, return_inverse=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.store.inventory import age_order
+from trilith.ps.store.inventory import age_sort_key
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -22,7 +22,7 @@ _MICROSECONDS = 1_000_000
 _TOLERANCE_US = 60 * _MICROSECONDS
 
 
-def ages_by_stamps(newest_first: Sequence[Manifest], now_us: int) -> Mapping[Cursor, float] | None:
+def ages_from_times(newest_first: Sequence[Manifest], now_us: int) -> Mapping[Cursor, float] | None:
     """Return the checkpoints' ages in seconds, computed from their timestamps.
 
     Returns None if the timestamps are out of order or in the future, which indicates that the clock was
@@ -49,25 +49,25 @@ class CheckpointAges:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._began_s = clock.monotonic_s()
-        self._made_s: dict[Cursor, float] = {}
+        self._created_s: dict[Cursor, float] = {}
 
     def __len__(self) -> int:
         """Return how many of the checkpoints that this process wrote are being tracked."""
-        return len(self._made_s)
+        return len(self._created_s)
 
     def record(self, manifest: Manifest) -> None:
         """Record that this process has just written a checkpoint."""
-        self._made_s[manifest.at] = self._clock.monotonic_s()
+        self._created_s[manifest.at] = self._clock.monotonic_s()
 
-    def forget(self, newest_first: Sequence[Manifest]) -> None:
+    def drop_missing(self, newest_first: Sequence[Manifest]) -> None:
         """Stop tracking checkpoints that are missing from this full listing of the store."""
         if not newest_first:
             return
-        kept, newest = {manifest.at for manifest in newest_first}, age_order(newest_first[0].at)
-        for at in list(self._made_s):
+        kept, newest = {manifest.at for manifest in newest_first}, age_sort_key(newest_first[0].at)
+        for at in list(self._created_s):
             # Checkpoints written after the listing are not in it yet.
-            if at not in kept and age_order(at) < newest:
-                del self._made_s[at]
+            if at not in kept and age_sort_key(at) < newest:
+                del self._created_s[at]
 
     def ages(self, newest_first: Sequence[Manifest], limit_s: float) -> Mapping[Cursor, float]:
         """Return the checkpoints' ages in seconds. limit_s is the retention policy's age limit."""
@@ -76,10 +76,10 @@ class CheckpointAges:
         newer: Manifest | None = None
         age_s = 0.0
         for manifest in newest_first:
-            made_s = self._made_s.get(manifest.at)
+            made_s = self._created_s.get(manifest.at)
             if made_s is not None:
                 age_s = max(age_s, now_s - made_s)
-            elif newer is None or newer.at in self._made_s:
+            elif newer is None or newer.at in self._created_s:
                 age_s = max(age_s, now_s - self._began_s)
             else:
                 apart_s = (newer.created_us - manifest.created_us) / _MICROSECONDS

@@ -21,7 +21,7 @@ import msgpack
 import xxhash
 
 from trilith.base.errors import CorruptFileError, ForeignFileError
-from trilith.ps.block.fields import Fields
+from trilith.ps.block.fields import FieldReader
 from trilith.ps.store.rows import BUCKETS
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ class BaseTable:
     sections: tuple[BaseFileSection, ...] = ()
 
     @property
-    def rows(self) -> int:
+    def row_count(self) -> int:
         return sum(section.rows for section in self.sections)
 
     def rows_between(self, first_bucket: int, end_bucket: int) -> float:
@@ -101,7 +101,7 @@ class Footer:
         return PRELUDE_BYTES + sum(section.size_bytes for section in sections)
 
 
-def padded(size: int) -> int:
+def padded_size(size: int) -> int:
     """Round a size up to a multiple of ALIGNMENT."""
     return -(-size // ALIGNMENT) * ALIGNMENT
 
@@ -113,7 +113,7 @@ def column_bytes(rows: int, width: int, state_width: int) -> tuple[int, int, int
 
 def section_bytes(rows: int, width: int, state_width: int) -> int:
     """Return the byte size of a section, including padding."""
-    return sum(padded(size) for size in column_bytes(rows, width, state_width))
+    return sum(padded_size(size) for size in column_bytes(rows, width, state_width))
 
 
 def section_ends(rows: F64, row_bytes: int, first_bucket: int, end_bucket: int) -> list[int]:
@@ -134,23 +134,23 @@ def section_ends(rows: F64, row_bytes: int, first_bucket: int, end_bucket: int) 
     ]
 
 
-def prelude() -> bytes:
+def current_prelude() -> bytes:
     """Return the bytes with which every base snapshot file of this format version begins."""
-    return _prelude(VERSION)
+    return _prelude_for_version(VERSION)
 
 
-def _prelude(version: int) -> bytes:
+def _prelude_for_version(version: int) -> bytes:
     bare = _PRELUDE.pack(_MAGIC, version, 0, bytes(CHECKSUM_BYTES))[:-CHECKSUM_BYTES]
     return bare + xxhash.xxh3_128_digest(bare)
 
 
 def check_prelude(name: str, found: bytes) -> None:
     """Check a snapshot file's first bytes. Raises CorruptFileError, or ForeignFileError for another version."""
-    if found == prelude():
+    if found == current_prelude():
         return
     if len(found) == PRELUDE_BYTES:
         magic, version, _, _ = _PRELUDE.unpack(found)
-        if magic == _MAGIC and found == _prelude(version):
+        if magic == _MAGIC and found == _prelude_for_version(version):
             raise ForeignFileError(name, version, VERSION)
     raise CorruptFileError(name, f"is not a base snapshot: it begins with {found[:4]!r}")
 
@@ -204,16 +204,16 @@ def decode_footer(name: str, packed: bytes, trailer: bytes, file_bytes: int) -> 
         unpacked = msgpack.unpackb(packed, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
         raise CorruptFileError(name, f"its footer is invalid: {error}") from error
-    fields = Fields(name, unpacked, "its footer", 7)
+    fields = FieldReader(name, unpacked, "its footer", 7)
     footer = Footer(
-        model=fields.text(),
-        shard=fields.integer(),
-        cursor=fields.cursor(),
+        model=fields.read_str(),
+        shard=fields.read_int(),
+        cursor=fields.read_cursor(),
         tables=dict(_read_tables(fields)),
-        header_bytes=fields.integer(),
-        header_checksum=_checksum(fields),
+        header_bytes=fields.read_int(),
+        header_checksum=_read_checksum(fields),
     )
-    expected = footer.header_offset + padded(footer.header_bytes) + len(packed) + TRAILER_BYTES
+    expected = footer.header_offset + padded_size(footer.header_bytes) + len(packed) + TRAILER_BYTES
     if file_bytes != expected:
         raise CorruptFileError(
             name, f"has {file_bytes:,} bytes, but its footer declares {expected:,}"
@@ -221,34 +221,40 @@ def decode_footer(name: str, packed: bytes, trailer: bytes, file_bytes: int) -> 
     return footer
 
 
-def _read_tables(footer: Fields) -> Iterator[tuple[str, BaseTable]]:
+def _read_tables(footer: FieldReader) -> Iterator[tuple[str, BaseTable]]:
     offset = PRELUDE_BYTES
-    for name, table in footer.named("footer table", 4):
-        width, state_width = table.integer(most=_MAX_WIDTH), table.integer(most=_MAX_WIDTH)
+    for name, table in footer.read_named("footer table", 4):
+        width, state_width = table.read_int(most=_MAX_WIDTH), table.read_int(most=_MAX_WIDTH)
         sections = []
         first = 0
-        for section in table.entries("footer section", 3):
-            end, rows = section.integer(most=BUCKETS), section.integer(most=_MAX_ROWS)
+        for section in table.read_entries("footer section", 3):
+            end, rows = section.read_int(most=BUCKETS), section.read_int(most=_MAX_ROWS)
             if end <= first:
-                raise table.malformed(f"{name!r} has the invalid bucket range [{first}, {end})")
+                raise table.corruption_error(
+                    f"{name!r} has the invalid bucket range [{first}, {end})"
+                )
             size = section_bytes(rows, width, state_width)
-            sections.append(BaseFileSection(first, end, rows, offset, size, _checksum(section)))
+            sections.append(
+                BaseFileSection(first, end, rows, offset, size, _read_checksum(section))
+            )
             offset += size
             first = end
         if first != BUCKETS:
-            raise table.malformed(f"{name!r} ends early, at bucket {first}")
+            raise table.corruption_error(f"{name!r} ends early, at bucket {first}")
         yield name, BaseTable(width, state_width, tuple(sections))
 
 
 def _footer_checksum(packed: bytes) -> bytes:
-    digest = xxhash.xxh3_128(prelude())
+    digest = xxhash.xxh3_128(current_prelude())
     digest.update(packed)
     digest.update(_LENGTH.pack(len(packed)))
     return digest.digest()
 
 
-def _checksum(fields: Fields) -> bytes:
-    found = fields.octets()
+def _read_checksum(fields: FieldReader) -> bytes:
+    found = fields.read_bytes()
     if len(found) != CHECKSUM_BYTES:
-        raise fields.malformed(f"has a checksum of {len(found)} bytes, expected {CHECKSUM_BYTES}")
+        raise fields.corruption_error(
+            f"has a checksum of {len(found)} bytes, expected {CHECKSUM_BYTES}"
+        )
     return found

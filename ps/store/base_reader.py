@@ -14,7 +14,7 @@ from trilith.ps.block.block import TableDelta
 from trilith.ps.block.codec import decode_block
 from trilith.ps.store import base_format
 from trilith.ps.store.names import base_name
-from trilith.ps.store.rows import BUCKETS, in_buckets
+from trilith.ps.store.rows import BUCKETS, rows_in_buckets
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -104,7 +104,7 @@ class BaseReader:
     def header(self) -> Block:
         """The snapshot's header, which holds all of the shard's state except the table rows."""
         size = self._footer.header_bytes
-        raw = np.empty(base_format.padded(size), dtype=np.uint8)
+        raw = np.empty(base_format.padded_size(size), dtype=np.uint8)
         self._read_checked(self._footer.header_offset, raw, self._footer.header_checksum, "header")
         try:
             header = decode_block(raw[:size].data)
@@ -148,7 +148,7 @@ class BaseReader:
                     coming = thread.submit(self.read_section, *wanted[i + 1], buffers[(i + 1) % 2])
                 yield loaded
 
-    def rows(
+    def read_rows(
         self,
         first_bucket: int = 0,
         end_bucket: int = BUCKETS,
@@ -158,7 +158,7 @@ class BaseReader:
         for loaded in self.sections(first_bucket, end_bucket, tables):
             section, rows = loaded.section, loaded.rows
             if section.first_bucket < first_bucket or section.end_bucket > end_bucket:
-                rows = in_buckets(rows, first_bucket, end_bucket)
+                rows = rows_in_buckets(rows, first_bucket, end_bucket)
             yield loaded.table, rows
 
     def read_section(self, table: str, section: BaseFileSection, buffer: U8) -> LoadedSection:
@@ -167,7 +167,7 @@ class BaseReader:
         what = f"buckets {section.first_bucket} to {section.end_bucket - 1} of table {table!r}"
         self._read_checked(section.offset, raw, section.checksum, what)
         shape = self.tables[table]
-        return LoadedSection(table, section, raw, _columns(raw, section.rows, shape))
+        return LoadedSection(table, section, raw, _section_views(raw, section.rows, shape))
 
     def verify(self) -> None:
         _ = self.header
@@ -196,14 +196,14 @@ class BaseReader:
         return base_format.decode_footer(self.name, packed, trailer, size)
 
 
-def _columns(raw: U8, rows: int, shape: BaseTable) -> TableDelta:
+def _section_views(raw: U8, rows: int, shape: BaseTable) -> TableDelta:
     """Return a section's arrays as views of its bytes."""
     at = 0
     columns: list[npt.NDArray[Any]] = []
     sizes = base_format.column_bytes(rows, shape.width, shape.state_width)
     for size, dtype in zip(sizes, ("<u8", "<u4", "<f4", "<f4"), strict=True):
         columns.append(raw[at : at + size].view(dtype))
-        at += base_format.padded(size)
+        at += base_format.padded_size(size)
     return TableDelta(
         fids=columns[0],
         last_seen_s=columns[1],

@@ -11,7 +11,7 @@ import xxhash
 
 from trilith.base.errors import ShapeError
 from trilith.ps.block.codec import encoded_parts
-from trilith.ps.block.header import header_of
+from trilith.ps.block.header import block_header
 from trilith.ps.store import base_format
 from trilith.ps.store.base_format import BaseFileSection, BaseTable, Footer
 from trilith.ps.store.names import base_name
@@ -44,7 +44,7 @@ class BaseWriter:
 
     def __enter__(self) -> Self:
         try:
-            self._write(base_format.prelude())
+            self._write_bytes(base_format.current_prelude())
         except BaseException as error:
             if not self._stack.__exit__(type(error), error, error.__traceback__):
                 raise
@@ -87,15 +87,15 @@ class BaseWriter:
                     raise ShapeError(
                         f"the rows do not match table {self._table!r}, which has {shape.width} weights"
                     )
-                self._write(_raw(array), checksum)
-            self._write(bytes(base_format.padded(size) - size), checksum)
-        self._add(end_bucket, rows, begin, checksum.digest())
+                self._write_bytes(_byte_view(array), checksum)
+            self._write_bytes(bytes(base_format.padded_size(size) - size), checksum)
+        self._add_section(end_bucket, rows, begin, checksum.digest())
 
     def copy_section(self, end_bucket: int, loaded: LoadedSection) -> None:
         """Copy a section from another base snapshot file."""
         begin = self.written_bytes
-        self._write(loaded.raw.data)
-        self._add(end_bucket, loaded.section.rows, begin, loaded.section.checksum)
+        self._write_bytes(loaded.raw.data)
+        self._add_section(end_bucket, loaded.section.rows, begin, loaded.section.checksum)
 
     def finish(self, header: Block) -> int:
         """Write the header and the footer, and return the file size in bytes.
@@ -114,17 +114,17 @@ class BaseWriter:
             )
         checksum = xxhash.xxh3_128()
         begin = self.written_bytes
-        for part in encoded_parts(header_of(header)):
-            self._write(part, checksum)
+        for part in encoded_parts(block_header(header)):
+            self._write_bytes(part, checksum)
         size = self.written_bytes - begin
-        self._write(bytes(base_format.padded(size) - size), checksum)
+        self._write_bytes(bytes(base_format.padded_size(size) - size), checksum)
         footer = replace(
             self._footer,
             model=header.model,
             header_bytes=size,
             header_checksum=checksum.digest(),
         )
-        self._write(base_format.encode_footer(footer))
+        self._write_bytes(base_format.encode_footer(footer))
         self._finished = True
         return self.written_bytes
 
@@ -133,7 +133,7 @@ class BaseWriter:
         if table is not None and (not table.sections or table.sections[-1].end_bucket < BUCKETS):
             self.write_section(BUCKETS)
 
-    def _add(self, end_bucket: int, rows: int, begin: int, checksum: bytes) -> None:
+    def _add_section(self, end_bucket: int, rows: int, begin: int, checksum: bytes) -> None:
         table = self._footer.tables[self._table]
         first = table.sections[-1].end_bucket if table.sections else 0
         section = BaseFileSection(
@@ -141,7 +141,9 @@ class BaseWriter:
         )
         self._footer.tables[self._table] = replace(table, sections=(*table.sections, section))
 
-    def _write(self, part: bytes | memoryview, checksum: xxhash.xxh3_128 | None = None) -> None:
+    def _write_bytes(
+        self, part: bytes | memoryview, checksum: xxhash.xxh3_128 | None = None
+    ) -> None:
         if len(part):
             self._file.write(part)
             if checksum is not None:
@@ -149,5 +151,5 @@ class BaseWriter:
             self.written_bytes += len(part)
 
 
-def _raw(array: npt.NDArray[Any]) -> memoryview:
+def _byte_view(array: npt.NDArray[Any]) -> memoryview:
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data

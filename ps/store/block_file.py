@@ -21,7 +21,7 @@ from trilith.ps.block.codec import (
     encoded_parts,
 )
 from trilith.ps.store.base_reader import FileRanges
-from trilith.ps.store.names import block_name, version_of
+from trilith.ps.store.names import block_name, end_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -43,9 +43,11 @@ def read_block(location: Location, shard: int, at: Cursor, model: str | None = N
     StoreUnavailableError.
     """
     data = memoryview(location.read(name := block_name(shard, at)))
-    with _file_errors(name, lambda offset, size: data[offset : offset + size], len(data)):
+    with _translate_block_errors(
+        name, lambda offset, size: data[offset : offset + size], len(data)
+    ):
         block = decode_block(data)
-    return _checked(block, shard, at, model)
+    return _validate_block(block, shard, at, model)
 
 
 def read_in_pieces(
@@ -66,17 +68,17 @@ def read_in_pieces(
         on_read(file.size_bytes)
         return replace(block, tables={}), iter(block.tables.items())
 
-    def read(offset: int, size: int) -> bytes:
+    def read_range(offset: int, size: int) -> bytes:
         on_read(size // 2)
         return file.read(offset, size)
 
-    with _file_errors(file.name, read, file.size_bytes):
-        head, pieces = decode_in_pieces(read, file.size_bytes)
-    return _checked(head, shard, at, model=None), pieces
+    with _translate_block_errors(file.name, read_range, file.size_bytes):
+        head, pieces = decode_in_pieces(read_range, file.size_bytes)
+    return _validate_block(head, shard, at, model=None), pieces
 
 
 @contextmanager
-def _file_errors(name: str, read: Read, size: int) -> Iterator[None]:
+def _translate_block_errors(name: str, read: Read, size: int) -> Iterator[None]:
     try:
         yield
     except CorruptBlockError as error:
@@ -91,9 +93,9 @@ def _file_errors(name: str, read: Read, size: int) -> Iterator[None]:
         raise ForeignFileError(name, version, VERSION) from error
 
 
-def _checked(block: Block, shard: int, at: Cursor, model: str | None) -> Block:
+def _validate_block(block: Block, shard: int, at: Cursor, model: str | None) -> Block:
     name = block_name(shard, at)
-    if (block.shard, block.cursor, block.base) != (shard, version_of(at), False):
+    if (block.shard, block.cursor, block.base) != (shard, end_version(at), False):
         raise CorruptFileError(
             name,
             "the file does not match its name: it holds "
@@ -116,7 +118,7 @@ def write_block(
     """
     written = 0
 
-    def counted() -> Iterator[bytes | memoryview]:
+    def iter_counted_parts() -> Iterator[bytes | memoryview]:
         nonlocal written
         for part in encoded_parts(block):
             written += len(part)
@@ -124,5 +126,5 @@ def write_block(
                 yield part[at : at + PIECE_BYTES]
                 on_progress()
 
-    location.write(block_name(block.shard, block.cursor), counted())
+    location.write(block_name(block.shard, block.cursor), iter_counted_parts())
     return written

@@ -17,7 +17,7 @@ from trilith.base.errors import (
 )
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.identity import read_identity
-from trilith.ps.store.inventory import Inventory, age_order, blocks_added, newest_first
+from trilith.ps.store.inventory import Inventory, age_sort_key, blocks_added, newest_first
 from trilith.ps.store.lease_record import fencing_tokens
 from trilith.ps.store.manifest import decode_manifest, decode_snapshot
 from trilith.ps.store.names import (
@@ -27,10 +27,10 @@ from trilith.ps.store.names import (
     SNAPSHOTS,
     base_name,
     block_name,
-    cursor_of,
     manifest_name,
-    shard_of,
-    snapshot_of,
+    parse_cursor,
+    parse_shard_number,
+    parse_snapshot,
 )
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ class CheckpointInfo:
 class CheckpointCatalog:
     """A caching reader of a store's checkpoint manifests. Not thread-safe.
 
-    Corrupt manifests and snapshots are skipped and reported by faults(). Methods may raise
+    Corrupt manifests and snapshots are skipped and reported by errors_by_file(). Methods may raise
     StoreUnavailableError.
     """
 
@@ -82,23 +82,23 @@ class CheckpointCatalog:
         self._chains: dict[int, ShardChain] = {}
         self._description: ModelDescription | None = None
 
-    def survey(self) -> Inventory:
+    def take_inventory(self) -> Inventory:
         """List all of the store's current files and manifests."""
         # List manifests before the files that they reference, because writers use the opposite order.
         manifests, snapshots = self._manifest_files()
         faults: dict[str, str] = {}
         foreign: set[str] = set()
-        found = self._read_all([*manifests, *snapshots], faults, foreign)
+        found = self._read_manifests([*manifests, *snapshots], faults, foreign)
         # A snapshot contains its manifest, so it can stand in for a missing or corrupt manifest file.
         by_cursor = {
             found[name].at: found[name] for name in (*snapshots, *manifests) if name in found
         }
         return Inventory(
-            blocks=self._sizes(BLOCKS, block_name),
-            bases=self._sizes(BASES, base_name),
+            blocks=self._list_file_sizes(BLOCKS, block_name),
+            bases=self._list_file_sizes(BASES, base_name),
             manifests=by_cursor,
-            manifest_files={_cursor(name): info for name, info in manifests.items()},
-            pins={_snapshot(name): found[name].at for name in snapshots if name in found},
+            manifest_files={_cursor_or_zero(name): info for name, info in manifests.items()},
+            pins={_snapshot_name(name): found[name].at for name in snapshots if name in found},
             snapshot_files=snapshots,
             faults=faults,
             foreign=frozenset(foreign),
@@ -108,15 +108,15 @@ class CheckpointCatalog:
     def positions(self) -> list[Positions]:
         """Return the stream offsets of all checkpoints, including those with missing files."""
         names = [name for files in self._manifest_files() for name in files]
-        return [manifest.positions for manifest in self._read_all(names, {}, set()).values()]
+        return [manifest.positions for manifest in self._read_manifests(names, {}, set()).values()]
 
     def checkpoints(self) -> list[CheckpointInfo]:
         """Return the checkpoints, oldest first."""
-        return checkpoints_of(self.survey())
+        return summarize_checkpoints(self.take_inventory())
 
-    def faults(self) -> dict[str, str]:
+    def errors_by_file(self) -> dict[str, str]:
         """Return the error of each unreadable manifest or snapshot, by file name."""
-        return dict(self.survey().faults)
+        return dict(self.take_inventory().faults)
 
     def read(self, at: Cursor) -> Manifest:
         """Read a full manifest. Raises NoCheckpointError, CorruptFileError or ForeignFileError."""
@@ -129,29 +129,29 @@ class CheckpointCatalog:
                 return pinned
             if isinstance(error, CorruptFileError):
                 raise
-            raise self._no_checkpoint(at.epoch) from error
+            raise self._no_checkpoint_error(at.epoch) from error
 
     def read_epoch(self, epoch: int) -> Manifest:
         """Read the checkpoint with this epoch number. If there are several, read the newest.
 
         Raises CorruptFileError, ForeignFileError, or NoCheckpointError with the nearest epochs.
         """
-        known = self._cursors(MANIFESTS) + list(self.survey().pins.values())
+        known = self._list_cursors(MANIFESTS) + list(self.take_inventory().pins.values())
         for at in newest_first(at for at in known if at.epoch == epoch):
             return self.read(at)
-        raise self._no_checkpoint(epoch)
+        raise self._no_checkpoint_error(epoch)
 
-    def named(self, which: str) -> Manifest:
+    def read_named(self, which: str) -> Manifest:
         """Read the checkpoint for a snapshot name or epoch, substituting for missing files where possible.
 
         Raises NoCheckpointError, CorruptFileError or ForeignFileError.
         """
         manifest = self.read(self.find(which))
-        return self.chain_without(manifest, ()) or manifest
+        return self.manifest_without(manifest, ()) or manifest
 
     def find(self, which: str) -> Cursor:
         """Return the newest checkpoint with this snapshot name or number. Raises NoCheckpointError."""
-        inventory = self.survey()
+        inventory = self.take_inventory()
         if which in inventory.pins:
             return inventory.pins[which]
         if which.isascii() and which.isdigit():
@@ -168,13 +168,13 @@ class CheckpointCatalog:
 
     def newest_cursor(self) -> Cursor:
         """Return the highest version number and fencing token of any file, even a corrupt one, or (0, 0)."""
-        seen = [at for folder in (BLOCKS, BASES, MANIFESTS) for at in self._cursors(folder)]
+        seen = [at for folder in (BLOCKS, BASES, MANIFESTS) for at in self._list_cursors(folder)]
         generations = [at.generation for at in seen] + fencing_tokens(self.location)
         return Cursor(max((at.epoch for at in seen), default=0), max(generations, default=0))
 
-    def chain_without(self, manifest: Manifest, damaged: Collection[str]) -> Manifest | None:
+    def manifest_without(self, manifest: Manifest, damaged: Collection[str]) -> Manifest | None:
         """Return a manifest for the same checkpoint that avoids the damaged files, or None if impossible."""
-        return self.survey().chain_without(manifest, damaged)
+        return self.take_inventory().manifest_without(manifest, damaged)
 
     def newest_intact(
         self, damaged: Collection[str] = (), *, at_most: Cursor | None = None
@@ -183,10 +183,10 @@ class CheckpointCatalog:
 
         damaged: Files that are known to be corrupt. Missing files and corrupt manifests are detected here.
         """
-        newest = None if damaged or at_most is not None else self._newest_if_whole()
+        newest = None if damaged or at_most is not None else self._newest_if_complete()
         if newest is not None:
             return newest
-        inventory = self.survey()
+        inventory = self.take_inventory()
         gone: set[Cursor] = set()
         while True:
             left = replace(
@@ -200,9 +200,9 @@ class CheckpointCatalog:
             except (NoCheckpointError, CorruptFileError):  # lost since the listing
                 gone.add(found.at)
 
-    def _newest_if_whole(self) -> Manifest | None:
+    def _newest_if_complete(self) -> Manifest | None:
         """Return the newest checkpoint's manifest if all its files exist, without reading other manifests."""
-        known = self._cursors(MANIFESTS)
+        known = self._list_cursors(MANIFESTS)
         pinned = [snapshot.manifest.at for snapshot in self.snapshots()]
         if not known or newest_first(known)[0] != newest_first(known + pinned)[0]:
             return None
@@ -211,26 +211,27 @@ class CheckpointCatalog:
         except (NoCheckpointError, CorruptFileError):
             return None
         there = Inventory(
-            blocks=self._sizes(BLOCKS, block_name), bases=self._sizes(BASES, base_name)
+            blocks=self._list_file_sizes(BLOCKS, block_name),
+            bases=self._list_file_sizes(BASES, base_name),
         )
-        return None if there.missing(manifest) else manifest
+        return None if there.missing_files(manifest) else manifest
 
     def _manifest_files(self) -> tuple[dict[str, FileInfo], dict[str, FileInfo]]:
         """List the manifest files and the snapshot files, by name."""
         listed = {i.name: i for i in self.location.list(MANIFESTS)}
-        manifests = {n: i for n, i in listed.items() if n == manifest_name(_cursor(n))}
-        snapshots = {i.name: i for i in self.location.list(SNAPSHOTS) if snapshot_of(i.name)}
+        manifests = {n: i for n, i in listed.items() if n == manifest_name(_cursor_or_zero(n))}
+        snapshots = {i.name: i for i in self.location.list(SNAPSHOTS) if parse_snapshot(i.name)}
         return manifests, snapshots
 
-    def _read_all(
+    def _read_manifests(
         self, names: list[str], faults: dict[str, str], foreign: set[str]
     ) -> dict[str, Manifest]:
         """Read the manifests in these manifest and snapshot files, dropping their `worker` state."""
 
-        def read(name: str) -> Manifest | CorruptFileError | ForeignFileError | None:
+        def try_read_manifest(name: str) -> Manifest | CorruptFileError | ForeignFileError | None:
             try:
                 data = self.location.read(name)
-                if snapshot_of(name):
+                if parse_snapshot(name):
                     return decode_snapshot(data, name).manifest
                 return decode_manifest(data, name)
             except FileMissingError:  # pruned since the listing
@@ -239,14 +240,14 @@ class CheckpointCatalog:
                 return error
 
         # A snapshot name may be reused for another checkpoint, so only manifest files stay cached.
-        listed = {name for name in names if snapshot_of(name) is None}
+        listed = {name for name in names if parse_snapshot(name) is None}
         self._manifests = {name: c for name, c in self._manifests.items() if name in listed}
         wanted = [name for name in names if name not in self._manifests]
         if self.location.is_local or len(wanted) < 2:
-            results = list(map(read, wanted))
+            results = list(map(try_read_manifest, wanted))
         else:
             with ThreadPoolExecutor(_READERS, thread_name_prefix="catalog") as readers:
-                results = list(readers.map(read, wanted))
+                results = list(readers.map(try_read_manifest, wanted))
         for name, result in zip(wanted, results, strict=True):
             if isinstance(result, CorruptFileError):
                 faults[name] = result.fault
@@ -254,17 +255,17 @@ class CheckpointCatalog:
                 faults[name] = str(result)
                 foreign.add(name)
             elif result is not None:
-                self._manifests[name] = self._compact(result)
+                self._manifests[name] = self._intern_manifest(result)
         return self._manifests
 
-    def _compact(self, manifest: Manifest) -> Manifest:
+    def _intern_manifest(self, manifest: Manifest) -> Manifest:
         """Share a manifest's objects with earlier manifests to save memory, as there may be thousands."""
         if manifest.description == self._description:
             manifest = replace(manifest, description=self._description)
         self._description = manifest.description
-        return replace(manifest, shards=tuple(map(self._share, manifest.shards)), worker=b"")
+        return replace(manifest, shards=tuple(map(self._intern_chain, manifest.shards)), worker=b"")
 
-    def _share(self, chain: ShardChain) -> ShardChain:
+    def _intern_chain(self, chain: ShardChain) -> ShardChain:
         previous = self._chains.get(chain.shard)
         added = blocks_added(previous, chain)
         if previous is not None and added is not None:
@@ -272,16 +273,16 @@ class CheckpointCatalog:
         self._chains[chain.shard] = chain
         return chain
 
-    def _cursors(self, folder: str) -> list[Cursor]:
-        found = (cursor_of(info.name) for info in self.location.list(folder))
+    def _list_cursors(self, folder: str) -> list[Cursor]:
+        found = (parse_cursor(info.name) for info in self.location.list(folder))
         return [at for at in found if at is not None]
 
-    def _sizes(
+    def _list_file_sizes(
         self, folder: str, name_of: Callable[[int, Cursor], str]
     ) -> dict[tuple[int, Cursor], int]:
         found = {}
         for info in self.location.list(folder):
-            at, shard = cursor_of(info.name), shard_of(info.name)
+            at, shard = parse_cursor(info.name), parse_shard_number(info.name)
             if at is not None and shard is not None and info.name == name_of(shard, at):
                 found[shard, at] = info.size
         return found
@@ -300,7 +301,7 @@ class CheckpointCatalog:
             except (FileMissingError, CorruptFileError, ForeignFileError):
                 continue
 
-    def _no_checkpoint(self, epoch: int) -> NoCheckpointError:
+    def _no_checkpoint_error(self, epoch: int) -> NoCheckpointError:
         known = sorted(checkpoint.at.epoch for checkpoint in self.checkpoints())
         before = max((e for e in known if e <= epoch), default=None)
         after = min((e for e in known if e > epoch), default=None)
@@ -312,7 +313,7 @@ class CheckpointCatalog:
         )
 
 
-class NewestCheckpoint:
+class NewestCheckpointPoller:
     """A poller of a store's newest intact checkpoint, which lists only the last manifests. Not thread-safe."""
 
     # Each remote location's last poll, from which a new poller resumes instead of listing all files.
@@ -322,8 +323,8 @@ class NewestCheckpoint:
 
     def __init__(self, location: Location) -> None:
         self._catalog = CheckpointCatalog(location)
-        # `_listed` holds the manifests after `_after`, or None if the next poll must check all files.
-        self._found, self._after, self._listed = self._LAST_POLLS.get(location, (None, "", None))
+        # `_listed` holds the manifests after `_after_action_key`, or None if the next poll must check all files.
+        self._newest, self._after, self._listed = self._LAST_POLLS.get(location, (None, "", None))
 
     def poll(self, damaged: Collection[str] = ()) -> Manifest | None:
         """Return the newest checkpoint that avoids the damaged files, or None. Raises StoreError.
@@ -336,18 +337,18 @@ class NewestCheckpoint:
         before = self._listed
         after = "" if before is None else self._after
         listed = self._catalog.location.list_after(MANIFESTS, after)
-        listed = [info for info in listed if info.name == manifest_name(_cursor(info.name))]
+        listed = [info for info in listed if info.name == manifest_name(_cursor_or_zero(info.name))]
         if listed == before:
-            return self._found
-        newest = next(iter(newest_first(_cursor(info.name) for info in listed)), None)
+            return self._newest
+        newest = next(iter(newest_first(_cursor_or_zero(info.name) for info in listed)), None)
         found = None
-        if before and newest is not None and self._continues(newest):
+        if before and newest is not None and self._is_same_or_newer(newest):
             with suppress(NoCheckpointError, CorruptFileError):
                 found = self._catalog.read(newest)
-        self._found = found = found or self._catalog.newest_intact()
+        self._newest = found = found or self._catalog.newest_intact()
         self._listed = None if listed or after else []
         # A full check may outlast the next commit, and so find a checkpoint that is newer than the listing.
-        is_newest = found and newest and age_order(found.at) >= age_order(newest)
+        is_newest = found and newest and age_sort_key(found.at) >= age_sort_key(newest)
         if found and is_newest and (name := manifest_name(found.at)) > after:
             # Keep the newest checkpoint's name in the listing, to notice if the store is replaced.
             earlier = [info.name for info in listed if info.name < name]
@@ -358,11 +359,11 @@ class NewestCheckpoint:
             self._LAST_POLLS[location] = found, self._after, self._listed
         return found
 
-    def _continues(self, at: Cursor) -> bool:
-        return self._found is not None and age_order(at) >= age_order(self._found.at)
+    def _is_same_or_newer(self, at: Cursor) -> bool:
+        return self._newest is not None and age_sort_key(at) >= age_sort_key(self._newest.at)
 
 
-def checkpoints_of(inventory: Inventory) -> list[CheckpointInfo]:
+def summarize_checkpoints(inventory: Inventory) -> list[CheckpointInfo]:
     """Summarize the checkpoints of an inventory, oldest first."""
     pinned: dict[Cursor, list[str]] = {}
     for name, at in sorted(inventory.pins.items()):
@@ -372,7 +373,7 @@ def checkpoints_of(inventory: Inventory) -> list[CheckpointInfo]:
     for manifest in inventory.oldest_first():
         size = missing = 0
         for chain in manifest.shards:
-            reach[chain.shard] = _reach(inventory, reach.get(chain.shard), chain)
+            reach[chain.shard] = _measure_chain(inventory, reach.get(chain.shard), chain)
             size += reach[chain.shard][1]
             missing += reach[chain.shard][2]
         checkpoints.append(
@@ -393,7 +394,7 @@ def checkpoints_of(inventory: Inventory) -> list[CheckpointInfo]:
     return checkpoints
 
 
-def _reach(
+def _measure_chain(
     inventory: Inventory, previous: tuple[ShardChain, int, int] | None, chain: ShardChain
 ) -> tuple[ShardChain, int, int]:
     """Return a shard's list of checkpoint files, the total size of those that exist, and the number missing."""
@@ -409,12 +410,12 @@ def _reach(
     return chain, size + sum(there), missing + len(sizes) - len(there)
 
 
-def _cursor(name: str) -> Cursor:
-    return cursor_of(name) or Cursor(0, 0)
+def _cursor_or_zero(name: str) -> Cursor:
+    return parse_cursor(name) or Cursor(0, 0)
 
 
-def _snapshot(name: str) -> str:
-    return snapshot_of(name) or ""
+def _snapshot_name(name: str) -> str:
+    return parse_snapshot(name) or ""
 
 
 def find_manifest(location: Location, version: str | None) -> Manifest:
@@ -425,7 +426,7 @@ def find_manifest(location: Location, version: str | None) -> Manifest:
     """
     check_is_store(location)
     catalog = CheckpointCatalog(location)
-    manifest = catalog.newest_intact() if version is None else catalog.named(version)
+    manifest = catalog.newest_intact() if version is None else catalog.read_named(version)
     if manifest is None:
         raise NoCheckpointError(
             f"store {location.url} has no complete checkpoint; run ps-admin verify to list the "
@@ -439,6 +440,6 @@ def check_is_store(location: Location) -> None:
     with suppress(CorruptFileError):
         if read_identity(location) is None and not location.list(MANIFESTS):
             raise SpecError(
-                f"{location.url} is not a store: {location.why_empty()}. Give --target the "
+                f"{location.url} is not a store: {location.empty_reason()}. Give --target the "
                 "store of a job, or HOST:PORT of a running job"
             )

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, ShapeError
 from trilith.ps.block.block import TableDelta
-from trilith.ps.block.header import dense_after, fold_onto_base
+from trilith.ps.block.header import fold_onto_base, merge_dense_deltas
 from trilith.ps.dense.slices import join_deltas
 from trilith.ps.store.base_reader import BaseReader
 from trilith.ps.store.block_file import read_in_pieces
-from trilith.ps.store.names import block_name, version_of
-from trilith.ps.store.rows import BUCKETS, BucketRange, bucket_ranges, in_buckets, newest
+from trilith.ps.store.names import block_name, end_version
+from trilith.ps.store.rows import BUCKETS, BucketRange, bucket_ranges, merge_newest, rows_in_buckets
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -42,7 +42,7 @@ class ChainReader:
         if self.base is not None and chain.base is not None:
             self._check_model(self.base.name, chain.base, self.base.model)
 
-    def pieces(
+    def iter_pieces(
         self, on_read: Callable[[int], None] = lambda _: None
     ) -> Iterator[tuple[Block, Pieces]]:
         """Yield each incremental update as a header and pieces of rows. See read_in_pieces().
@@ -51,24 +51,26 @@ class ChainReader:
         """
         dense = {} if self.base is None else dict(self.base.header.dense)
         for number, at in enumerate(self.chain.blocks):
-            size = self._sizes[block_name(self.chain.shard, at)]
+            size = self._block_sizes[block_name(self.chain.shard, at)]
             head, pieces = read_in_pieces(self._location, self.chain.shard, at, on_read, size)
-            changed = dense_after(dense, self._checked(head, number).dense)
+            changed = merge_dense_deltas(dense, self._validate_block(head, number).dense)
             if any(delta.indexes is not None for delta in changed.values()):
                 name = block_name(self.chain.shard, at)
                 raise CorruptFileError(name, "changes a dense variable that no earlier file holds")
             dense |= changed
             yield replace(head, dense=changed), pieces
 
-    def _checked(self, block: Block, number: int) -> Block:
-        cursor = version_of(self.chain.blocks[number - 1]) if number else self.chain.base
+    def _validate_block(self, block: Block, number: int) -> Block:
+        cursor = end_version(self.chain.blocks[number - 1]) if number else self.chain.base
         name = block_name(self.chain.shard, self.chain.blocks[number])
         self._check_model(name, block.cursor, block.model)
-        if block.follows != cursor and (cursor is not None or block.follows.epoch != 0):
+        if block.previous_cursor != cursor and (
+            cursor is not None or block.previous_cursor.epoch != 0
+        ):
             before = cursor and f"epoch {cursor.epoch} of generation {cursor.generation}"
             raise CorruptFileError(
                 name,
-                f"follows epoch {block.follows.epoch} of generation {block.follows.generation}, but "
+                f"follows epoch {block.previous_cursor.epoch} of generation {block.previous_cursor.generation}, but "
                 f"is listed after {before or 'nothing'}",
             )
         return block
@@ -83,11 +85,11 @@ class ChainReader:
             )
 
     @cached_property
-    def _sizes(self) -> dict[str, int]:
+    def _block_sizes(self) -> dict[str, int]:
         return self._location.sizes([block_name(self.chain.shard, at) for at in self.chain.blocks])
 
     def block_bytes(self) -> int:
-        return sum(self._sizes.values())
+        return sum(self._block_sizes.values())
 
     def size_bytes(self) -> int:
         return self.block_bytes() + (0 if self.base is None else self.base.size_bytes)
@@ -95,7 +97,7 @@ class ChainReader:
     def header(self) -> Block | None:
         """Read all of the shard's files and return their merged header, or None if there are no files."""
         header = None if self.base is None else self.base.header
-        for block, _ in self.pieces():
+        for block, _ in self.iter_pieces():
             header = fold_onto_base(header, block)
         return header
 
@@ -137,28 +139,30 @@ class CheckpointReader:
             {key: delta for header in headers for key, delta in header.dense.items()}
         )
 
-    def rows(
+    def read_rows(
         self, first_bucket: int, end_bucket: int, tables: Collection[str] | None = None
     ) -> dict[str, TableDelta]:
         """Return each table's rows whose feature IDs are in a range of hash buckets, sorted by ID."""
         wanted = BucketRange(first_bucket, end_bucket)
         parts: dict[str, list[TableDelta]] = {}
         for shard, (chain, own) in enumerate(self.chains):
-            if not own.touches(wanted):
+            if not own.overlaps(wanted):
                 continue
             header = None if chain.base is None else chain.base.header
             if chain.base is not None:
-                for name, rows in chain.base.rows(first_bucket, end_bucket, tables):
+                for name, rows in chain.base.read_rows(first_bucket, end_bucket, tables):
                     # The next section overwrites this one.
-                    parts.setdefault(name, []).append(_copied(rows))
-            for block, pieces in chain.pieces():
+                    parts.setdefault(name, []).append(_copy_rows(rows))
+            for block, pieces in chain.iter_pieces():
                 # Fold the header now, to avoid reading the blocks again.
                 header = fold_onto_base(header, block) if shard not in self._headers else None
                 for name, rows in pieces:
                     if tables is None or name in tables:
-                        parts.setdefault(name, []).append(_own(rows, first_bucket, end_bucket))
+                        parts.setdefault(name, []).append(
+                            _copy_buckets(rows, first_bucket, end_bucket)
+                        )
             self._headers.setdefault(shard, header)
-        return {name: _together(name, parts[name]) for name in sorted(parts)}
+        return {name: _concat_rows(name, parts[name]) for name in sorted(parts)}
 
 
 def bucket_windows(size_bytes: int, memory_bytes: int) -> Iterator[BucketRange]:
@@ -167,13 +171,13 @@ def bucket_windows(size_bytes: int, memory_bytes: int) -> Iterator[BucketRange]:
     yield from bucket_ranges(count)
 
 
-def _own(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDelta:
+def _copy_buckets(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDelta:
     """Copy the rows in a range of hash buckets, so that the larger source buffer can be freed."""
-    inside = in_buckets(rows, first_bucket, end_bucket)
-    return _copied(inside) if inside is rows else inside
+    inside = rows_in_buckets(rows, first_bucket, end_bucket)
+    return _copy_rows(inside) if inside is rows else inside
 
 
-def _copied(rows: TableDelta) -> TableDelta:
+def _copy_rows(rows: TableDelta) -> TableDelta:
     return TableDelta(
         fids=rows.fids.copy(),
         last_seen_s=rows.last_seen_s.copy(),
@@ -183,11 +187,11 @@ def _copied(rows: TableDelta) -> TableDelta:
     )
 
 
-def _together(name: str, parts: list[TableDelta]) -> TableDelta:
+def _concat_rows(name: str, parts: list[TableDelta]) -> TableDelta:
     shapes = {(rows.weights.shape[1], rows.state.shape[1]) for rows in parts}
     if len(shapes) > 1:
         raise ShapeError(
             f"table {name!r} has different row shapes within one checkpoint: {sorted(shapes)}"
         )
-    rows = newest(parts)
+    rows = merge_newest(parts)
     return replace(rows, removed=rows.removed[:0])

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.metrics import summed
-from trilith.ps.admission import AdmissionFilter, AdmitAfter, enlarged
+from trilith.ps.admission import AdmissionFilter, AdmitAfter, enlarge_export
 from trilith.ps.block.block import Block
 from trilith.ps.kernels.sketch import KEYS_PER_LINE, NARROW_CEILING
 from trilith.ps.status import TableCounter
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _LEAST_COUNTED = 2  # an admission threshold below this needs no filter
 
 
-def combined_header(
+def combine_shard_headers(
     headers: Sequence[Block],
     shard: int,
     at: Cursor,
@@ -60,22 +60,23 @@ def combined_header(
         tables={},
         dense=dense,
         filters={
-            name: _merged([h.filters[name] for h in filters_of if name in h.filters])
+            name: _merge_shard_filters([h.filters[name] for h in filters_of if name in h.filters])
             for name in sorted(names)
         },
         owners=owners,
-        counters=_summed([header.counters for header in headers]) if shard == 0 else {},
+        counters=_sum_counters([header.counters for header in headers]) if shard == 0 else {},
         pushes_applied=max(header.pushes_applied for header in headers),
         pushes_repeated=sum(header.pushes_repeated for header in headers) if shard == 0 else 0,
     )
 
 
-def _merged(filters: Sequence[FilterDelta]) -> FilterDelta:
+def _merge_shard_filters(filters: Sequence[FilterDelta]) -> FilterDelta:
     if len(filters) == 1:
         return filters[0]
     lines = max(counts.total_lines for counts in filters)
     first, *others = (
-        counts if counts.total_lines == lines else enlarged(counts, lines) for counts in filters
+        counts if counts.total_lines == lines else enlarge_export(counts, lines)
+        for counts in filters
     )
     # Any filter of the same size and cell width will do: counts do not depend on the threshold.
     occurrences = NARROW_CEILING + 1 if first.wide else _LEAST_COUNTED
@@ -89,7 +90,7 @@ def _merged(filters: Sequence[FilterDelta]) -> FilterDelta:
     return first if export is None else export
 
 
-def _summed(counters: Sequence[Mapping[str, TableCounter]]) -> dict[str, TableCounter]:
+def _sum_counters(counters: Sequence[Mapping[str, TableCounter]]) -> dict[str, TableCounter]:
     total: dict[str, TableCounter] = {}
     for of_shard in counters:
         for name, counter in of_shard.items():

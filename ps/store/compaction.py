@@ -9,7 +9,7 @@ from trilith.ps.block.codec import encoded_parts
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.checkpoint_reader import ChainReader
-from trilith.ps.store.names import block_name, merged_at, version_of
+from trilith.ps.store.names import block_name, end_version, merged_cursor
 from trilith.ps.store.rebase import RebaseSource, rebase
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def compact(
         [RebaseSource(source)],
         chain.shard,
         chain.cursor,
-        _only_header,
+        _single_source_header,
         memory_bytes=memory_bytes,
         on_section=on_section,
     )
@@ -68,8 +68,8 @@ def runs_to_merge(chain: ShardChain, sizes: Sequence[int], most_bytes: int) -> l
     runs: list[list[Cursor]] = []
     total = 0
     for at, size in zip(reversed(chain.blocks), reversed(sizes), strict=True):
-        fits = total + size <= most_bytes and (at == version_of(at) or size <= 2 * total)
-        if not (len(runs) > 1 and fits and version_of(at).generation == runs[-1][0].generation):
+        fits = total + size <= most_bytes and (at == end_version(at) or size <= 2 * total)
+        if not (len(runs) > 1 and fits and end_version(at).generation == runs[-1][0].generation):
             runs.append([])
             total = 0
         runs[-1].append(at)
@@ -83,18 +83,18 @@ def merge_runs(
     """Write each run of blocks as one file, and return the chain's new blocks. Raises as read_block() does."""
     blocks: list[Cursor] = []
     for run in runs:
-        at, is_merged = merged_at(run[-1]), len(run) > 1
+        at, is_merged = merged_cursor(run[-1]), len(run) > 1
         if is_merged:
             block = merge_blocks([read_block(location, shard, cursor) for cursor in run])
             try:  # an earlier writer may have used the name, possibly for another run
-                is_merged = read_block(location, shard, at).follows == block.follows
+                is_merged = read_block(location, shard, at).previous_cursor == block.previous_cursor
             except FileMissingError:
                 location.write(block_name(shard, at), encoded_parts(block))
         blocks += [at] if is_merged else run
     return tuple(blocks)
 
 
-def _only_header(sources: Sequence[RebaseSource]) -> Block:
+def _single_source_header(sources: Sequence[RebaseSource]) -> Block:
     header = sources[0].header
     if header is None:
         raise SpecError(

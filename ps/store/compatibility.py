@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.ps.features import feature_differences
-from trilith.ps.state.names import name_tables_in
-from trilith.ps.store.dense_fit import PartNames, can_fit
-from trilith.ps.store.migration import migrated, migrated_dense
+from trilith.ps.state.names import filter_name_tables
+from trilith.ps.store.dense_fit import PartNames, can_adapt_dense
+from trilith.ps.store.migration import migrate_dense_description, migrate_table
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -22,7 +22,7 @@ _SET_BY = {
 }
 
 
-def differences(
+def find_incompatibilities(
     stored: ModelDescription, job: ModelDescription, reset: Collection[str] = ()
 ) -> list[str]:
     """Return one sentence for each reason that a job cannot use a store's rows.
@@ -44,9 +44,9 @@ def differences(
         )
     # Do not report the consequences of a changed feature separately.
     without_changed = {*reset, *changed}
-    dropped = rows_reset(stored, without_changed)
+    dropped = expand_reset_names(stored, without_changed)
     for name, table in sorted(stored.tables.items()):
-        if name in reset or name_tables_in([name]):  # see names_dropped()
+        if name in reset or filter_name_tables([name]):  # see dropped_name_slots()
             continue
         if name not in job.tables:
             found.append(f"table {name} is in the store, not in the job")
@@ -54,7 +54,7 @@ def differences(
         hint = f" (set by {_SET_BY[name]}; to empty it: --reset {name})" if name in _SET_BY else ""
         found += [
             f"table {name}: {how}{hint}"
-            for how in _table_differences(migrated(name, table), job.tables[name])
+            for how in _table_differences(migrate_table(name, table), job.tables[name])
         ]
         found += [
             f"table {name}: slot {slot} is in the store, not in the job (to drop it: {name}.{slot})"
@@ -62,7 +62,7 @@ def differences(
             if f"{name}.{slot}" not in dropped
         ]
     names = PartNames(stored.features, job.features, without_changed)
-    outdated = regressions_dropped(
+    outdated = dropped_regressions(
         stored, {name: variable.parts for name, variable in job.dense.items()}
     )
     for name, variable in sorted(stored.dense.items()):
@@ -71,18 +71,18 @@ def differences(
         if name not in job.dense:
             found.append(f"dense variable {name} is in the store, not in the job")
             continue
-        before, now = migrated_dense(name, variable), job.dense[name]
+        before, now = migrate_dense_description(name, variable), job.dense[name]
         found += [f"dense variable {name}: {how}" for how in _dense_differences(before, now, names)]
     return found
 
 
-def rows_reset(stored: ModelDescription, reset: Collection[str]) -> frozenset[str]:
+def expand_reset_names(stored: ModelDescription, reset: Collection[str]) -> frozenset[str]:
     """Return the names in `reset`, plus the embedding slot (TABLE.SLOT) of each feature named there."""
-    slots = (feature.rows for feature in stored.features or () if feature.name in reset)
+    slots = (feature.reset_name for feature in stored.features or () if feature.name in reset)
     return frozenset(reset) | {rows for rows in slots if rows is not None}
 
 
-def regressions_dropped(stored: ModelDescription, parts: Mapping[str, object]) -> set[str]:
+def dropped_regressions(stored: ModelDescription, parts: Mapping[str, object]) -> set[str]:
     """Return the stacked regressions and floors that are dropped, because they are off or their inputs changed.
 
     parts: The parts of each of the job's dense variables.
@@ -95,14 +95,14 @@ def regressions_dropped(stored: ModelDescription, parts: Mapping[str, object]) -
     return {name for name in own if stored.dense[name].parts != parts.get(name)}
 
 
-def names_dropped(
+def dropped_name_slots(
     stored: ModelDescription, reset: Collection[str], kept: Collection[int]
 ) -> frozenset[str]:
     """Return the slots (TABLE.SLOT) whose stored original ID strings a job discards when it resumes.
 
-    reset: The result of rows_reset(). kept: The slots whose strings the job keeps.
+    reset: The result of expand_reset_names(). kept: The slots whose strings the job keeps.
     """
-    names = name_tables_in(stored.tables)
+    names = filter_name_tables(stored.tables)
     rows = {
         slot: {name, f"{name}.{slot}"}
         for name, table in stored.tables.items()
@@ -120,12 +120,12 @@ def names_dropped(
 def _dense_differences(
     stored: DenseDescription, job: DenseDescription, names: PartNames
 ) -> list[str]:
-    fits, is_as_large = can_fit(stored, job, names), stored.shape == job.shape
+    fits, is_as_large = can_adapt_dense(stored, job, names), stored.shape == job.shape
     if is_as_large and not fits:
         return ["its stored weights were trained on none of the job's current inputs"]
     shapes = () if fits else (("shape", list(job.shape), list(stored.shape)),)
     sizes = (("optimizer state", job.state_size, stored.state_size),)
-    return _changes(
+    return _describe_mismatches(
         *shapes,
         ("optimizer", job.optimizer, stored.optimizer),
         *(sizes if is_as_large or not fits else ()),
@@ -133,7 +133,7 @@ def _dense_differences(
 
 
 def _table_differences(stored: TableDescription, job: TableDescription) -> list[str]:
-    return _changes(
+    return _describe_mismatches(
         ("width", job.width, stored.width),
         ("optimizer", job.optimizer, stored.optimizer),
         ("optimizer state per row", job.state_width, stored.state_width),
@@ -141,7 +141,7 @@ def _table_differences(stored: TableDescription, job: TableDescription) -> list[
     )
 
 
-def _changes(*pairs: tuple[str, object, object]) -> list[str]:
+def _describe_mismatches(*pairs: tuple[str, object, object]) -> list[str]:
     """Return a sentence for each (property, job value, stored value) that differs.
 
     The optimizer state size is mentioned only if it is the sole difference, since the others imply it.

@@ -53,19 +53,19 @@ class ExclusiveCreation:
         self._clock = clock or SystemClock()
         self._wait = wait or threading.Event().wait
         # Once the store is seen to honor the condition, it is assumed to always do so.
-        self._heeds_condition = False
+        self._honors_condition = False
 
     def create(self, name: str, path: str, data: bytes) -> bool:
         """Create a file, or return False if it exists with other data. Raises StoreUnavailableError."""
-        if self._heeds_condition:
+        if self._honors_condition:
             response = self._put_if_new(name, path, data)
-            return response is _PutResult.WRITTEN or self._holds(name, path, data)
+            return response is _PutResult.WRITTEN or self._file_has_content(name, path, data)
         began_s = self._clock.monotonic_s()
         if self._remote.call(name, "written", lambda: self._remote.exists(path)):
-            return self._holds(name, path, data)
-        if self._remote.condition and self._is_condition_heeded(name, path, data):
-            self._heeds_condition = True
-            return self._holds(name, path, data)
+            return self._file_has_content(name, path, data)
+        if self._remote.condition and self._supports_conditional_put(name, path, data):
+            self._honors_condition = True
+            return self._file_has_content(name, path, data)
         self._remote.call(name, "written", lambda: self._remote.put(path, data))
         took_s = self._clock.monotonic_s() - began_s
         if took_s > SETTLE_S:
@@ -75,9 +75,9 @@ class ExclusiveCreation:
                 "again when the store responds faster, or use a store that supports conditional writes"
             )
         self._wait(SETTLE_S)
-        return self._holds(name, path, data)
+        return self._file_has_content(name, path, data)
 
-    def _is_condition_heeded(self, name: str, path: str, data: bytes) -> bool:
+    def _supports_conditional_put(self, name: str, path: str, data: bytes) -> bool:
         """Return whether the store supports conditional writes, tested by writing the same file repeatedly."""
         before = None
         for _ in range(_MOST_ATTEMPTS):
@@ -116,11 +116,11 @@ class ExclusiveCreation:
         except StoreUnavailableError:
             # The write may have succeeded although its response was lost.
             with suppress(StoreUnavailableError):
-                if self._holds(name, path, data):
+                if self._file_has_content(name, path, data):
                     return _PutResult.WRITTEN
             raise
 
-    def _holds(self, name: str, path: str, data: bytes) -> bool:
+    def _file_has_content(self, name: str, path: str, data: bytes) -> bool:
         try:
             found: bytes = self._remote.call(
                 name, "read", lambda: self._remote.fs.cat_file(path), len(data)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.ps.block.fields import Fields
-from trilith.ps.store.envelope import FileKind, open_record, seal_record
+from trilith.ps.block.fields import FieldReader
+from trilith.ps.store.envelope import FileKind, decode_record, encode_record
 from trilith.ps.store.names import DEFINITION
 
 if TYPE_CHECKING:
@@ -21,12 +21,12 @@ class Definition(NamedTuple):
 
 def read_definition(location: Location) -> Definition:
     """Read a store's definition. Raises StoreError, such as FileMissingError for the store of an older release."""
-    payload = open_record(FileKind.DEFINITION, location.read(DEFINITION), DEFINITION)
-    fields = Fields(DEFINITION, payload, "definition", 2)
-    return Definition(fields.text(), fields.octets().decode(errors="surrogateescape"))
+    payload = decode_record(FileKind.DEFINITION, location.read(DEFINITION), DEFINITION)
+    fields = FieldReader(DEFINITION, payload, "definition", 2)
+    return Definition(fields.read_str(), fields.read_bytes().decode(errors="surrogateescape"))
 
 
 def write_definition(location: Location, definition: Definition) -> None:
     """Atomically replace a store's definition. Raises StoreUnavailableError."""
     fields: list[object] = [definition.text, definition.folder.encode(errors="surrogateescape")]
-    location.write(DEFINITION, [seal_record(FileKind.DEFINITION, fields)])
+    location.write(DEFINITION, [encode_record(FileKind.DEFINITION, fields)])

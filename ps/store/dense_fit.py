@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.features import renamed_features
-from trilith.ps.store.migration import migrated_dense
+from trilith.ps.store.migration import migrate_dense_description
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -44,7 +44,7 @@ class PartNames:
         """Return whether a part of a dense variable belongs to a numeric input rather than an embedding."""
         return part.rpartition("\t")[2] in self._numbers
 
-    def before(self, part: str) -> str | None:
+    def stored_name(self, part: str) -> str | None:
         """Return the checkpoint's name for a feature's slice of a dense variable, or None if it is reset."""
         made, tab, feature = part.rpartition("\t")
         if feature in self._reset:
@@ -59,7 +59,7 @@ _Axis = tuple["I64", "I64"]
 class DenseFit:
     """A callable that adapts a checkpoint's dense variables to the given shards of a job.
 
-    A variable that cannot be adapted is left unchanged, and ps.store.compatibility.differences() rejects it.
+    A variable that cannot be adapted is left unchanged, and ps.store.compatibility.find_incompatibilities() rejects it.
     """
 
     def __init__(
@@ -70,16 +70,16 @@ class DenseFit:
         self._fits: dict[str, tuple[DenseSpec, list[_Axis]]] = {}
         for spec in (variable for shard in specs for variable in shard.dense):
             before = stored.dense.get(spec.name)
-            axes = None if before is None else _axes(before, spec, names)
+            axes = None if before is None else _axis_mappings(before, spec, names)
             if before is None or axes is None:
                 continue
             extents = zip(before.shape, spec.shape, axes, strict=True)
-            is_current = migrated_dense(spec.name, before) is before
-            if not is_current or not all(_is_whole(*along) for along in extents):
+            is_current = migrate_dense_description(spec.name, before) is before
+            if not is_current or not all(_is_identity_mapping(*along) for along in extents):
                 self._fits[spec.name] = replace(spec, held=None), axes
 
     @property
-    def changed(self) -> frozenset[str]:
+    def changed_variables(self) -> frozenset[str]:
         """The names of the variables that need to be adapted."""
         return frozenset(self._fits)
 
@@ -89,20 +89,20 @@ class DenseFit:
             return stored
         spec, axes = self._fits[name]
         into, out_of = (np.ix_(*(axis[side] for axis in axes)) for side in (0, 1))
-        begun = self._begun(spec)
+        begun = self._initial_value(spec)
         if not stored.state.size:  # migrated quantiles keep their empty sketches
             begun.weights[into] = stored.weights[out_of]
             return begun
-        for new, old in zip(_by_element(begun, spec), _by_element(stored, spec), strict=True):
+        for new, old in zip(_per_weight(begun, spec), _per_weight(stored, spec), strict=True):
             new[into] = old[out_of]
-        by_element = _states_by_element(spec)
+        by_element = _states_per_weight(spec)
         # The remaining state, such as the step count, belongs to the whole variable.
         begun.state[by_element * begun.weights.size :] = stored.state[
             by_element * stored.weights.size :
         ]
         return begun
 
-    def _begun(self, spec: DenseSpec) -> DenseDelta:
+    def _initial_value(self, spec: DenseSpec) -> DenseDelta:
         """Return the variable's initial value, with zeros for the parts that read numeric inputs."""
         # Imported lazily, because loading its kernels is too slow for offline commands.
         from trilith.ps.dense.store import DenseStore
@@ -112,22 +112,22 @@ class DenseFit:
             for variant in (spec, replace(spec, init_scale=None))
         )
         for axis, parts in enumerate(spec.parts):
-            for name, begin, extent in _with_begins(parts or ()):
+            for name, begin, extent in _with_start_offsets(parts or ()):
                 if self._names.is_number(name):
                     here = (slice(None),) * axis + (slice(begin, begin + extent),)
                     for new, zero in zip(
-                        _by_element(begun, spec), _by_element(at_zero, spec), strict=True
+                        _per_weight(begun, spec), _per_weight(at_zero, spec), strict=True
                     ):
                         new[here] = zero[here]
         return begun
 
 
-def can_fit(stored: DenseDescription, job: DenseDescription, names: PartNames) -> bool:
+def can_adapt_dense(stored: DenseDescription, job: DenseDescription, names: PartNames) -> bool:
     """Return whether a stored dense variable can be adapted to the job's current features."""
-    return _axes(stored, job, names) is not None
+    return _axis_mappings(stored, job, names) is not None
 
 
-def _axes(
+def _axis_mappings(
     stored: DenseDescription, job: DenseSpec | DenseDescription, names: PartNames
 ) -> list[_Axis] | None:
     """Return the index mapping of each axis, or None if the variable cannot be adapted."""
@@ -143,19 +143,19 @@ def _axes(
                 return None
             axes.append((np.arange(extent), np.arange(extent)))
             continue
-        axis = _matched(before, parts, names)
+        axis = _match_axis(before, parts, names)
         if axis is None:
             return None
         axes.append(axis)
     return axes
 
 
-def _matched(stored: Parts, job: Parts, names: PartNames) -> _Axis | None:
+def _match_axis(stored: Parts, job: Parts, names: PartNames) -> _Axis | None:
     """Return the new and old indexes of the features in both layouts, or None if incompatible."""
-    before = {name: (begin, extent) for name, begin, extent in _with_begins(stored)}
+    before = {name: (begin, extent) for name, begin, extent in _with_start_offsets(stored)}
     into, out_of = [], []
-    for name, begin, extent in _with_begins(job):
-        old = names.before(name)
+    for name, begin, extent in _with_start_offsets(job):
+        old = names.stored_name(name)
         if old is None or old not in before:
             continue
         old_begin, old_extent = before[old]
@@ -168,28 +168,28 @@ def _matched(stored: Parts, job: Parts, names: PartNames) -> _Axis | None:
     return np.concatenate(into), np.concatenate(out_of)
 
 
-def _with_begins(parts: Parts) -> Iterator[tuple[str, int, int]]:
+def _with_start_offsets(parts: Parts) -> Iterator[tuple[str, int, int]]:
     begin = 0
     for name, extent in parts:
         yield name, begin, extent
         begin += extent
 
 
-def _is_whole(extent_before: int, extent: int, axis: _Axis) -> bool:
+def _is_identity_mapping(extent_before: int, extent: int, axis: _Axis) -> bool:
     every = np.arange(extent)
     return extent_before == extent and all(np.array_equal(side, every) for side in axis)
 
 
-def _states_by_element(spec: DenseSpec) -> int:
+def _states_per_weight(spec: DenseSpec) -> int:
     return spec.optimizer.state_width(3) - spec.optimizer.state_width(2)
 
 
-def _by_element(variable: DenseDelta, spec: DenseSpec) -> list[F32]:
+def _per_weight(variable: DenseDelta, spec: DenseSpec) -> list[F32]:
     """Return the weights and each per-weight optimizer state, as views with the same shape."""
     # Imported lazily, because loading its kernels is too slow for offline commands.
     from trilith.ps.optimizers import QuantileSketch
 
-    weights, states = variable.weights, _states_by_element(spec)
+    weights, states = variable.weights, _states_per_weight(spec)
     if isinstance(spec.optimizer, QuantileSketch):  # its state is stored row by row
         return [weights, *np.moveaxis(variable.state.reshape(*weights.shape, states), -1, 0)]
     kept = variable.state[: states * weights.size].reshape(states, *weights.shape)

@@ -80,7 +80,7 @@ class ModelDescription:
         return {name for name in self.tables if name.startswith("@") and name not in embeddings}
 
 
-def describe(specs: Sequence[ShardSpec]) -> ModelDescription:
+def describe_model(specs: Sequence[ShardSpec]) -> ModelDescription:
     """Describe the model that these shards form. Raises SpecError if their tables or seeds differ."""
     # Imported here, so that ps-admin can read a manifest without loading numpy.
     from trilith.ps.dense.slices import is_sliced
@@ -112,7 +112,7 @@ def describe(specs: Sequence[ShardSpec]) -> ModelDescription:
     )
 
 
-def ttl_in(settings: str) -> int | None:
+def parse_slot_ttl(settings: str) -> int | None:
     """Parse the TTL in seconds from a slot's stored settings. Return None if rows never expire."""
     found = _TTL.search(settings)
     return None if found is None else int(found[1])
@@ -123,12 +123,12 @@ def _describe_table(table: TableSpec) -> TableDescription:
         width=table.width,
         state_width=table.state_width,
         optimizer=table.stored_rule,
-        initializer=_initializer_in_words(table.initializer),
-        slots={policy.slot: _slot_in_words(policy) for policy in table.slots},
+        initializer=_describe_initializer(table.initializer),
+        slots={policy.slot: _describe_slot(policy) for policy in table.slots},
     )
 
 
-def _initializer_in_words(initializer: Initializer) -> str:
+def _describe_initializer(initializer: Initializer) -> str:
     words = (
         initializer.kind
         if initializer.kind == "zeros"
@@ -139,7 +139,7 @@ def _initializer_in_words(initializer: Initializer) -> str:
     return words
 
 
-def _slot_in_words(policy: SlotPolicy) -> str:
+def _describe_slot(policy: SlotPolicy) -> str:
     # Imported lazily, because loading its kernels is too slow for offline commands.
     from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 

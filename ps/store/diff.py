@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
-from trilith.ps.store.retired import with_retired
-from trilith.ps.store.rows import no_rows
+from trilith.ps.store.retired import load_retired
+from trilith.ps.store.rows import empty_delta
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -89,12 +89,12 @@ def diff_checkpoints(
     # Rows are held three times: as read, merged and sorted.
     memory_needed = 3 * sum(reader.size_bytes() for reader in readers)
     for window in bucket_windows(memory_needed, memory_bytes):
-        old, new = (reader.rows(*window) for reader in readers)
+        old, new = (reader.read_rows(*window) for reader in readers)
         for name in {**old, **new}:
             so_far = tables.get(
                 name, TableDiff(name, largest_change=None if name in state else 0.0)
             )
-            tables[name] = _compared(so_far, old.get(name), new.get(name))
+            tables[name] = _add_table_diff(so_far, old.get(name), new.get(name))
         if on_progress is not None:
             on_progress(window.end, 1024)
     old_dense, new_dense = (reader.dense() for reader in readers)
@@ -108,16 +108,16 @@ def diff_checkpoints(
             _dense_diff(name, old_dense.get(name), new_dense.get(name))
             for name in sorted({**old_dense, **new_dense})
         ),
-        positions=_moved(
-            *(with_retired(location, manifest.positions) for manifest in (before, after))
+        positions=_moved_positions(
+            *(load_retired(location, manifest.positions) for manifest in (before, after))
         ),
     )
 
 
-def _compared(so_far: TableDiff, old: TableDelta | None, new: TableDelta | None) -> TableDiff:
+def _add_table_diff(so_far: TableDiff, old: TableDelta | None, new: TableDelta | None) -> TableDiff:
     """Add the differences between two sorted sets of rows to a table's running totals."""
-    old = _or_none(old, new)
-    new = _or_none(new, old)
+    old = _rows_or_empty(old, new)
+    new = _rows_or_empty(new, old)
     both, at_old, at_new = np.intersect1d(
         old.fids, new.fids, assume_unique=True, return_indices=True
     )
@@ -141,22 +141,22 @@ def _compared(so_far: TableDiff, old: TableDelta | None, new: TableDelta | None)
     so_far = replace(so_far, changed=so_far.changed + int(np.count_nonzero(differs)))
     if so_far.largest_change is None:
         return so_far
-    moved = _distance(old.weights[at_old], new.weights[at_new]).max(axis=1)
+    moved = _abs_difference(old.weights[at_old], new.weights[at_new]).max(axis=1)
     largest = int(moved.argmax())
     if moved[largest] <= so_far.largest_change:
         return so_far
     return replace(so_far, largest_change=float(moved[largest]), largest_fid=int(both[largest]))
 
 
-def _or_none(rows: TableDelta | None, other: TableDelta | None) -> TableDelta:
+def _rows_or_empty(rows: TableDelta | None, other: TableDelta | None) -> TableDelta:
     if rows is not None:
         return rows
     if other is None:
-        return no_rows(0, 0)
-    return no_rows(other.weights.shape[1], other.state.shape[1])
+        return empty_delta(0, 0)
+    return empty_delta(other.weights.shape[1], other.state.shape[1])
 
 
-def _distance(left: np.ndarray, right: np.ndarray) -> np.ndarray:
+def _abs_difference(left: np.ndarray, right: np.ndarray) -> np.ndarray:
     """Return the absolute differences, with infinity where only one side is NaN."""
     with np.errstate(invalid="ignore", over="ignore"):
         far: np.ndarray = np.abs(left.astype(np.float64) - right)
@@ -171,11 +171,13 @@ def _dense_diff(name: str, old: DenseDelta | None, new: DenseDelta | None) -> De
     if old.weights.shape != new.weights.shape:
         return DenseDiff(name, "changed", largest_change=None)
     left, right = (np.ascontiguousarray(value.weights).reshape(-1) for value in (old, new))
-    largest = float(_distance(left, right).max(initial=0.0))
+    largest = float(_abs_difference(left, right).max(initial=0.0))
     is_same = left.tobytes() == right.tobytes() and old.state.tobytes() == new.state.tobytes()
     return DenseDiff(name, "same" if is_same else "changed", largest)
 
 
-def _moved(before: Positions, after: Positions) -> dict[str, tuple[int | None, int | None]]:
+def _moved_positions(
+    before: Positions, after: Positions
+) -> dict[str, tuple[int | None, int | None]]:
     pairs = {name: (before.get(name), after.get(name)) for name in sorted({**before, **after})}
     return {name: (old, new) for name, (old, new) in pairs.items() if old != new}

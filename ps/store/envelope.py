@@ -37,14 +37,14 @@ class FileKind(IntEnum):
     RETIRED = 7
 
 
-def seal_record(kind: FileKind, fields: list[object]) -> bytes:
+def encode_record(kind: FileKind, fields: list[object]) -> bytes:
     """Serialize a record deterministically."""
     payload: bytes = msgpack.packb(fields)
     content = _PRELUDE.pack(MAGIC, VERSION, kind, len(payload)) + payload
     return content + xxhash.xxh3_128_digest(content)
 
 
-def open_record(kind: FileKind, data: bytes, name: str) -> object:
+def decode_record(kind: FileKind, data: bytes, name: str) -> object:
     """Verify a record and return its fields. `name` is the file name for error messages.
 
     Raises only CorruptFileError for invalid bytes or another kind, or ForeignFileError for another version.

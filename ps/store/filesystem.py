@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import fsspec
 
-from trilith.base.background import in_background
+from trilith.base.background import run_in_background
 from trilith.base.errors import FileMissingError, SpecError, StoreUnavailableError
-from trilith.base.redaction import printable_url, redacted, secrets_of
-from trilith.ps.store.location import forget, temporary_name
+from trilith.base.redaction import redact_text, redact_url, url_secrets
+from trilith.ps.store.location import release_temporary_name, reserve_temporary_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -64,7 +64,7 @@ class BoundedFilesystem:
         scheme, _, place = url.partition("://")
         if not place.strip("/") and scheme != "memory":
             raise SpecError(
-                f"store {printable_url(url)} has no bucket or host; use {scheme}://NAME/FOLDER"
+                f"store {redact_url(url)} has no bucket or host; use {scheme}://NAME/FOLDER"
             )
         options: dict[str, Any] = {}
         self.is_s3 = self._may_add_checksums = scheme in {"s3", "s3a"}
@@ -76,13 +76,13 @@ class BoundedFilesystem:
             }
             # Do not cache listings, because other processes' files must be visible immediately.
             options = {"config_kwargs": {**_S3_CLIENT, **plain}, "use_listings_cache": False}
-        self.url = printable_url(url).rstrip("/")
+        self.url = redact_url(url).rstrip("/")
         self._driver = _DRIVERS.get(scheme)
         self._opened_url = url
-        self._secrets = secrets_of(url)
+        self._secrets = url_secrets(url)
         self._deadline_s = deadline_s
         # Some clients connect immediately, so opening needs a timeout too.
-        self.fs, root = self._opened(lambda: fsspec.core.url_to_fs(url, **options))
+        self.fs, root = self._connect_with_timeout(lambda: fsspec.core.url_to_fs(url, **options))
         self.root = root.rstrip("/")
         protocols = {self.fs.protocol} if isinstance(self.fs.protocol, str) else self.fs.protocol
         self.in_memory = "memory" in protocols
@@ -90,18 +90,18 @@ class BoundedFilesystem:
         known = inspect.signature(getattr(self.fs, "_pipe_file", self.fs.pipe_file)).parameters
         self.condition = {key: value for key, value in _CONDITIONS.items() if key in known}
 
-    def _opened(self, connect: Callable[[], tuple[Any, str]]) -> tuple[Any, str]:
+    def _connect_with_timeout(self, connect: Callable[[], tuple[Any, str]]) -> tuple[Any, str]:
         """Call connect() with a timeout. Raises SpecError or StoreUnavailableError."""
         try:
-            return _within(self._deadline_s, "opened", connect)
+            return _run_with_timeout(self._deadline_s, "opened", connect)
         except ImportError as error:
             install = f"install {self._driver or 'that library'}"
             raise SpecError(
-                f"store {self.url} needs a library that is not installed ({self._said(error)}); {install}"
+                f"store {self.url} needs a library that is not installed ({self._format_error(error)}); {install}"
             ) from error
         except ValueError as error:
             raise SpecError(
-                f"store {self.url!r} is not a URL that fsspec supports: {self._said(error)}"
+                f"store {self.url!r} is not a URL that fsspec supports: {self._format_error(error)}"
             ) from error
         except _NoAnswerError as error:
             raise StoreUnavailableError(
@@ -111,7 +111,7 @@ class BoundedFilesystem:
         # Clients raise errors of any type (see call()).
         except Exception as error:
             raise StoreUnavailableError(
-                f"store {self.url} could not be opened: {type(error).__name__}: {self._said(error)}; "
+                f"store {self.url} could not be opened: {type(error).__name__}: {self._format_error(error)}; "
                 "check the URL, the network connection and the credentials"
             ) from error
 
@@ -122,18 +122,18 @@ class BoundedFilesystem:
         """
         deadline_s = self._deadline_s + size / _BYTES_PER_S
         try:
-            return _within(deadline_s, what, function)
+            return _run_with_timeout(deadline_s, what, function)
         except FileNotFoundError as error:
             if what == "read":
                 raise FileMissingError(self.url, name) from error
-            raise self._unavailable(name, what, error) from error
+            raise self._unavailable_error(name, what, error) from error
         except _NoAnswerError as error:
             raise StoreUnavailableError(
                 f"{self.url}/{name} could not be {what} within {deadline_s:.3g} s; check that the "
                 "store can be reached"
             ) from error
         except PermissionError as error:
-            raise self._unavailable(
+            raise self._unavailable_error(
                 name,
                 what,
                 error,
@@ -144,13 +144,13 @@ class BoundedFilesystem:
             if self._may_add_checksums and _ASKS_FOR_CHECKSUMS.search(str(error)):
                 self._add_checksums()
                 return self.call(name, what, function, size)
-            raise self._unavailable(name, what, error) from error
+            raise self._unavailable_error(name, what, error) from error
 
     def _add_checksums(self) -> None:
         """Switch to a client that adds checksums to its writes."""
         self._may_add_checksums = False
         config = {**_S3_CLIENT, "request_checksum_calculation": "when_supported"}
-        self.fs, _ = self._opened(
+        self.fs, _ = self._connect_with_timeout(
             lambda: fsspec.core.url_to_fs(
                 self._opened_url, config_kwargs=config, use_listings_cache=False
             )
@@ -166,7 +166,7 @@ class BoundedFilesystem:
         if self.has_atomic_put:
             self.fs.pipe_file(path, data)
             return
-        beside = self.beside(path)
+        beside = self.temporary_path(path)
         try:
             self.fs.pipe_file(beside, data)
             self.fs.mv(beside, path)
@@ -175,19 +175,19 @@ class BoundedFilesystem:
                 self.fs.rm_file(beside)
             raise
         finally:
-            forget(beside)
+            release_temporary_name(beside)
 
-    def beside(self, path: str) -> str:
+    def temporary_path(self, path: str) -> str:
         """Return a temporary path from which a file is moved into place. Use this inside call()."""
         self.fs.makedirs(path.rpartition("/")[0], exist_ok=True)
-        return temporary_name(path)
+        return reserve_temporary_name(path)
 
-    def _said(self, error: Exception) -> str:
+    def _format_error(self, error: Exception) -> str:
         """Format a client's error as one short line, without credentials."""
-        said = " ".join(redacted(str(error), *self._secrets).split())
+        said = " ".join(redact_text(str(error), *self._secrets).split())
         return said if len(said) <= _SAID else f"{said[:_SAID]}…"
 
-    def _unavailable(
+    def _unavailable_error(
         self,
         name: str,
         what: str,
@@ -197,8 +197,8 @@ class BoundedFilesystem:
         """Build the error for a failed operation. `usual` is the default advice for unknown error codes."""
         code = error_code(error)
         return StoreUnavailableError(
-            f"{self.url}/{name} could not be {what}: {code or type(error).__name__}: {self._said(error)}; "
-            f"{advice(code) or usual}"
+            f"{self.url}/{name} could not be {what}: {code or type(error).__name__}: {self._format_error(error)}; "
+            f"{s3_error_advice(code) or usual}"
         )
 
 
@@ -206,9 +206,9 @@ class _NoAnswerError(Exception):
     """A filesystem operation has timed out."""
 
 
-def _within(deadline_s: float, what: str, function: Callable[[], T]) -> T:
+def _run_with_timeout(deadline_s: float, what: str, function: Callable[[], T]) -> T:
     """Run a function in a thread, and raise _NoAnswerError if it exceeds the timeout."""
-    outcome = in_background(function, f"store {what}")
+    outcome = run_in_background(function, f"store {what}")
     try:
         return outcome.result(timeout=deadline_s)
     except FutureTimeoutError as error:
@@ -242,7 +242,7 @@ def error_code(error: BaseException) -> str | None:
     return code if isinstance(code, str) and not code.isdecimal() else None
 
 
-def advice(code: str | None) -> str | None:
+def s3_error_advice(code: str | None) -> str | None:
     """Return advice for an S3 error code, or None if there is none."""
     return _ADVICE.get(code or "")
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
-from trilith.ps.block.fields import Fields
-from trilith.ps.store.envelope import FileKind, open_record, seal_record
+from trilith.ps.block.fields import FieldReader
+from trilith.ps.store.envelope import FileKind, decode_record, encode_record
 from trilith.ps.store.names import IDENTITY
 
 if TYPE_CHECKING:
@@ -31,11 +31,11 @@ def read_identity(location: Location) -> StoreIdentity | None:
     Raises ForeignFileError for another layout version, CorruptFileError or StoreUnavailableError.
     """
     try:
-        payload = open_record(FileKind.IDENTITY, location.read(IDENTITY), IDENTITY)
+        payload = decode_record(FileKind.IDENTITY, location.read(IDENTITY), IDENTITY)
     except FileMissingError:
         return None
-    fields = Fields(IDENTITY, payload, "identity", 2)
-    identity = StoreIdentity(fields.integer(), fields.time_us())
+    fields = FieldReader(IDENTITY, payload, "identity", 2)
+    identity = StoreIdentity(fields.read_int(), fields.read_time_us())
     if identity.layout_version != LAYOUT_VERSION:
         raise ForeignFileError(IDENTITY, identity.layout_version, LAYOUT_VERSION)
     return identity
@@ -49,4 +49,4 @@ def ensure_identity(location: Location, now_us: int) -> None:
     except CorruptFileError:
         # Rewriting the file loses nothing important.
         pass
-    location.write(IDENTITY, [seal_record(FileKind.IDENTITY, [LAYOUT_VERSION, now_us])])
+    location.write(IDENTITY, [encode_record(FileKind.IDENTITY, [LAYOUT_VERSION, now_us])])

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import UnknownTableError
-from trilith.ps.block.row_order import first_rows, order_key
-from trilith.ps.features import named_settings
+from trilith.ps.block.row_order import first_rows_in_order, order_key
+from trilith.ps.features import prefix_feature_names
 from trilith.ps.state.counters import WindowedCounters, decode_counters
-from trilith.ps.state.names import name_tables_in, stored_names
+from trilith.ps.state.names import filter_name_tables, read_checkpoint_names
 from trilith.ps.status import InspectedRow, InspectedSlot
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
-from trilith.ps.store.description import ttl_in
-from trilith.ps.store.rows import buckets_of, mix64
+from trilith.ps.store.description import parse_slot_ttl
+from trilith.ps.store.rows import mix64, row_buckets
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -37,7 +37,7 @@ _NARROW_GROUP = 7
 _WIDE_GROUP = 3
 
 
-def occurrences(state: FilterDelta, fid: int) -> int:
+def estimate_occurrences(state: FilterDelta, fid: int) -> int:
     """Estimate a feature ID's recent occurrences from a saved admission filter."""
     mixed = int(mix64(np.array([fid ^ _APART], dtype=np.uint64))[0])
     line = mixed & _LOW_32 & (state.total_lines - 1)
@@ -76,15 +76,15 @@ def inspect_fid(
     Raises UnknownTableError, and the errors of CheckpointReader.
     """
     reader = CheckpointReader(location, manifest)
-    bucket = int(buckets_of(np.array([fid], dtype=np.uint64))[0])
-    names = _tables_of(manifest, fid >> _SLOT_BITS, table)
-    rows = reader.rows(bucket, bucket + 1, (*names, *readable_state(manifest)))
+    bucket = int(row_buckets(np.array([fid], dtype=np.uint64))[0])
+    names = _matching_tables(manifest, fid >> _SLOT_BITS, table)
+    rows = reader.read_rows(bucket, bucket + 1, (*names, *inspectable_state(manifest)))
     found = []
     for name in names:
         places = np.flatnonzero(rows[name].fids == fid).tolist() if name in rows else []
         place = places[0] if places else None
-        found.append(_row(reader, manifest, name, fid, rows.get(name), place))
-    return _with_state(manifest, found, rows)
+        found.append(_inspect_row(reader, manifest, name, fid, rows.get(name), place))
+    return _add_names_and_counters(manifest, found, rows)
 
 
 def inspect_slot(
@@ -102,39 +102,39 @@ def inspect_slot(
     This reads the whole checkpoint in passes of about memory_bytes. Raises the same errors as inspect_fid().
     """
     reader = CheckpointReader(location, manifest)
-    names = _tables_of(manifest, slot, table)
+    names = _matching_tables(manifest, slot, table)
     counts = dict.fromkeys(names, 0)
     seen: dict[str, list[int]] = {name: [] for name in names}
     first: dict[str, list[InspectedRow]] = {name: [] for name in names}
     for window in bucket_windows(3 * reader.size_bytes(), memory_bytes):
-        window_rows = reader.rows(*window, (*names, *readable_state(manifest)))
+        window_rows = reader.read_rows(*window, (*names, *inspectable_state(manifest)))
         state = {
-            name: window_rows.pop(name) for name in {*readable_state(manifest)} & {*window_rows}
+            name: window_rows.pop(name) for name in {*inspectable_state(manifest)} & {*window_rows}
         }
         for name, stored in window_rows.items():
             places = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
-            alive = places[alive_rows(reader, manifest, name, slot, stored)[places]]
+            alive = places[unexpired_mask(reader, manifest, name, slot, stored)[places]]
             if alive.size == 0:
                 continue
             counts[name] += alive.size
             last_seen_s = stored.last_seen_s[alive]
             seen[name] += [int(last_seen_s.min()), int(last_seen_s.max())]
             found = [
-                _row(reader, manifest, name, int(stored.fids[at]), stored, int(at))
-                for at in first_rows(stored, alive, order, rows).tolist()
+                _inspect_row(reader, manifest, name, int(stored.fids[at]), stored, int(at))
+                for at in first_rows_in_order(stored, alive, order, rows).tolist()
             ]
-            first[name] += _with_state(manifest, found, state)
+            first[name] += _add_names_and_counters(manifest, found, state)
             first[name].sort(key=lambda row: order_key(row, order))
             del first[name][rows:]
     return [
         InspectedSlot(
             table=name,
             slot=slot,
-            settings=named_settings(
+            settings=prefix_feature_names(
                 manifest.description.features,
                 name,
                 slot,
-                _settings(manifest, name, slot) or "default settings",
+                _slot_settings(manifest, name, slot) or "default settings",
             ),
             rows=counts[name],
             oldest_seen_s=min(seen[name], default=None),
@@ -152,10 +152,10 @@ def count_expired(
     reader = CheckpointReader(location, manifest)
     found = dict.fromkeys(embedding_tables(manifest), 0)
     for window in bucket_windows(3 * reader.size_bytes(), memory_bytes):
-        for name, stored in reader.rows(*window, tuple(found)).items():
+        for name, stored in reader.read_rows(*window, tuple(found)).items():
             slots = stored.fids >> np.uint64(_SLOT_BITS)
             for slot in np.unique(slots).tolist():
-                alive = alive_rows(reader, manifest, name, slot, stored)
+                alive = unexpired_mask(reader, manifest, name, slot, stored)
                 found[name] += int(np.count_nonzero((slots == slot) & ~alive))
     return found
 
@@ -175,27 +175,27 @@ def counter_tables(manifest: Manifest) -> dict[str, WindowedCounters]:
     }
 
 
-def readable_state(manifest: Manifest) -> list[str]:
+def inspectable_state(manifest: Manifest) -> list[str]:
     """Return the state tables that inspection and export show: original ID strings and counters."""
-    return [*name_tables_in(manifest.description.tables), *counter_tables(manifest)]
+    return [*filter_name_tables(manifest.description.tables), *counter_tables(manifest)]
 
 
-def _with_state(
+def _add_names_and_counters(
     manifest: Manifest, rows: list[InspectedRow], tables: Mapping[str, TableDelta]
 ) -> list[InspectedRow]:
     """Add each feature ID's original string and statistics, read from `tables`, to the inspected rows."""
-    names = stored_names(np.array([row.fid for row in rows], dtype=np.uint64), tables)
+    names = read_checkpoint_names(np.array([row.fid for row in rows], dtype=np.uint64), tables)
     rows = [replace(row, name=name) for row, name in zip(rows, names, strict=True)]
     now_s, features = manifest.event_ts_us // _MICROSECONDS, manifest.description.features
     for table, rule in counter_tables(manifest).items():
         for at, row in enumerate(rows if table in tables else ()):
             if len(own := tables[table].weights[tables[table].fids == row.fid]):
                 counters = decode_counters(rule, own, features, now_s)
-                rows[at] = replace(row, counted=counters.in_words(0, now_s))
+                rows[at] = replace(row, counted=counters.describe_row(0, now_s))
     return rows
 
 
-def _tables_of(manifest: Manifest, slot: int, table: str | None) -> list[str]:
+def _matching_tables(manifest: Manifest, slot: int, table: str | None) -> list[str]:
     tables = manifest.description.tables
     if table is None:
         return [name for name in embedding_tables(manifest) if slot in tables[name].slots]
@@ -204,22 +204,22 @@ def _tables_of(manifest: Manifest, slot: int, table: str | None) -> list[str]:
     return [table]
 
 
-def _settings(manifest: Manifest, table: str, slot: int) -> str:
+def _slot_settings(manifest: Manifest, table: str, slot: int) -> str:
     return manifest.description.tables[table].slots.get(slot, "")
 
 
 def _ttl_s(manifest: Manifest, table: str, slot: int) -> int | None:
-    return ttl_in(_settings(manifest, table, slot))
+    return parse_slot_ttl(_slot_settings(manifest, table, slot))
 
 
-def alive_rows(
+def unexpired_mask(
     reader: CheckpointReader, manifest: Manifest, table: str, slot: int, rows: TableDelta
 ) -> np.ndarray:
     """Return a mask of a feature's rows whose TTL has not passed, by each shard's latest event time."""
     ttl_s = _ttl_s(manifest, table, slot)
     alive = np.ones(rows.fids.size, dtype=np.bool_)
     if ttl_s is not None:
-        buckets = buckets_of(rows.fids)
+        buckets = row_buckets(rows.fids)
         for shard, (_, own) in enumerate(reader.chains):
             here = (buckets >= own.first) & (buckets < own.end)
             if here.any():
@@ -233,7 +233,7 @@ def _clock_s(reader: CheckpointReader, shard: int) -> int:
     return 0 if header is None else header.event_ts_us // _MICROSECONDS
 
 
-def _row(
+def _inspect_row(
     reader: CheckpointReader,
     manifest: Manifest,
     table: str,
@@ -242,7 +242,7 @@ def _row(
     place: int | None,
 ) -> InspectedRow:
     slot = fid >> _SLOT_BITS
-    bucket = int(buckets_of(np.array([fid], dtype=np.uint64))[0])
+    bucket = int(row_buckets(np.array([fid], dtype=np.uint64))[0])
     shard = reader.shard_of(bucket)
     header = reader.header(shard)
     ttl_s = _ttl_s(manifest, table, slot)
@@ -250,9 +250,9 @@ def _row(
     if (
         header is not None
         and table in header.filters
-        and _COUNTS.search(_settings(manifest, table, slot))
+        and _COUNTS.search(_slot_settings(manifest, table, slot))
     ):
-        counted = occurrences(header.filters[table], fid)
+        counted = estimate_occurrences(header.filters[table], fid)
     last_seen_s = None
     if rows is not None and place is not None:
         last_seen_s = int(rows.last_seen_s[place])

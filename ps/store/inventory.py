@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from trilith.ps.store.names import base_name, block_name, merged_at, retired_in, version_of
+from trilith.ps.store.names import base_name, block_name, end_version, merged_cursor, retired_files
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -41,12 +41,12 @@ class Inventory:
         return [self.manifests[at] for at in reversed(newest_first(self.manifests))]
 
     @property
-    def newest(self) -> Manifest | None:
+    def newest_manifest(self) -> Manifest | None:
         return max(
-            self.manifests.values(), key=lambda manifest: age_order(manifest.at), default=None
+            self.manifests.values(), key=lambda manifest: age_sort_key(manifest.at), default=None
         )
 
-    def missing(self, manifest: Manifest) -> list[str]:
+    def missing_files(self, manifest: Manifest) -> list[str]:
         """Return the files that a manifest references but the store lacks."""
         found = []
         for chain in manifest.shards:
@@ -59,13 +59,13 @@ class Inventory:
             ]
         return found
 
-    def chain_without(self, manifest: Manifest, damaged: Collection[str]) -> Manifest | None:
+    def manifest_without(self, manifest: Manifest, damaged: Collection[str]) -> Manifest | None:
         """Return a manifest for the same checkpoint that uses only intact files, or None if impossible.
 
         A base snapshot can replace all earlier files. A damaged base snapshot or merged block can be
         replaced by the files that it was compacted from, if they still exist.
         """
-        chains = [self._intact(chain, manifest, damaged) for chain in manifest.shards]
+        chains = [self._intact_chain(chain, manifest, damaged) for chain in manifest.shards]
         found = [chain for chain in chains if chain is not None]
         return replace(manifest, shards=tuple(found)) if len(found) == len(chains) else None
 
@@ -74,33 +74,35 @@ class Inventory:
     ) -> Manifest | None:
         """Return the newest checkpoint, up to `at_most`, that can be restored without the damaged files."""
         for at in newest_first(self.manifests):
-            if at_most is not None and age_order(at) > age_order(at_most):
+            if at_most is not None and age_sort_key(at) > age_sort_key(at_most):
                 continue
-            whole = self.chain_without(self.manifests[at], damaged)
+            whole = self.manifest_without(self.manifests[at], damaged)
             if whole is not None:
                 return whole
         return None
 
-    def _intact(
+    def _intact_chain(
         self, chain: ShardChain, manifest: Manifest, damaged: Collection[str]
     ) -> ShardChain | None:
         shard = chain.shard
 
-        def is_base(at: Cursor) -> bool:
+        def has_intact_base(at: Cursor) -> bool:
             return (shard, at) in self.bases and base_name(shard, at) not in damaged
 
-        def is_block(at: Cursor) -> bool:
+        def has_intact_block(at: Cursor) -> bool:
             return (shard, at) in self.blocks and block_name(shard, at) not in damaged
 
-        if (chain.base is None or is_base(chain.base)) and all(map(is_block, chain.blocks)):
+        if (chain.base is None or has_intact_base(chain.base)) and all(
+            map(has_intact_block, chain.blocks)
+        ):
             return chain
         before = self._predecessors(shard, manifest)
         blocks: list[Cursor] = []
         at: Cursor | None = chain.cursor
-        while at is not None and not is_base(at):
-            if blocks and merged_at(at) in before and is_block(merged_at(at)):
-                at = merged_at(at)
-            if not is_block(at) or at not in before:
+        while at is not None and not has_intact_base(at):
+            if blocks and merged_cursor(at) in before and has_intact_block(merged_cursor(at)):
+                at = merged_cursor(at)
+            if not has_intact_block(at) or at not in before:
                 return None
             blocks.append(at)
             at = before[at]
@@ -115,24 +117,24 @@ class Inventory:
         for other in (manifest, *self.manifests.values()):
             if len(other.shards) == len(manifest.shards):
                 chain = other.shards[shard]
-                versions = (chain.base, *map(version_of, chain.blocks))
+                versions = (chain.base, *map(end_version, chain.blocks))
                 found.update(zip(chain.blocks, versions, strict=False))
         return found
 
 
-def age_order(at: Cursor) -> tuple[int, int]:
+def age_sort_key(at: Cursor) -> tuple[int, int]:
     """Return a checkpoint's sort key, under which a replaced writer's checkpoints precede its successor's."""
     return at.generation, at.epoch
 
 
 def newest_first(cursors: Iterable[Cursor]) -> list[Cursor]:
     """Sort checkpoint IDs (version number and writer's fencing token) from newest to oldest."""
-    return sorted(cursors, key=age_order, reverse=True)
+    return sorted(cursors, key=age_sort_key, reverse=True)
 
 
-def names_of(manifest: Manifest) -> list[str]:
+def manifest_file_names(manifest: Manifest) -> list[str]:
     """Return the names of all files that a manifest references."""
-    names = retired_in(manifest.positions)
+    names = retired_files(manifest.positions)
     for chain in manifest.shards:
         if chain.base is not None:
             names.append(base_name(chain.shard, chain.base))
@@ -162,14 +164,14 @@ class ReachableFiles:
         # For each shard, the last chain added that is not a prefix of the one before it.
         self._last_chains: dict[int, ShardChain] = {}
 
-    def added(self, manifest: Manifest) -> int:
+    def added_bytes(self, manifest: Manifest) -> int:
         """Return the size in bytes of the checkpoint's files that are not in this set yet."""
-        return sum(self._new(chain)[2] for chain in manifest.shards)
+        return sum(self._new_files(chain)[2] for chain in manifest.shards)
 
     def add(self, chains: Iterable[ShardChain]) -> None:
         """Add the files of a checkpoint's shards to this set."""
         for chain in chains:
-            blocks, bases, size = self._new(chain)
+            blocks, bases, size = self._new_files(chain)
             self.blocks |= blocks
             self.bases |= bases
             self.bytes += size
@@ -177,7 +179,7 @@ class ReachableFiles:
             if last is None or blocks_added(chain, last) is None:
                 self._last_chains[chain.shard] = chain
 
-    def _new(
+    def _new_files(
         self, chain: ShardChain
     ) -> tuple[set[tuple[int, Cursor]], set[tuple[int, Cursor]], int]:
         """Return a shard's block files and base snapshots that are not in this set yet, and their total size."""

@@ -83,9 +83,9 @@ def acquire_lease(
         successor's lease either makes step 4 or 5 fail, or comes later and wins.
     """
     ensure_identity(location, clock.now_us())  # 1
-    lock, lock_state = _StoreLock.try_take(location)  # 2
+    lock, lock_state = _StoreLock.try_acquire(location)  # 2
     try:
-        return _next_lease(
+        return _claim_next_lease(
             location, holder, clock, lease_s, takeover, above, is_current, lock, lock_state
         )
     except BaseException:
@@ -99,13 +99,13 @@ def current_holder(location: Location, now_us: int) -> LeaseHolder | None:
     _, record = newest_lease(location)
     if record is None or record.released:
         return None
-    lock, lock_state = _StoreLock.try_take(location)
+    lock, lock_state = _StoreLock.try_acquire(location)
     if lock is not None:
         lock.release()
-    return record.holder if record.is_in_force(now_us, lock=lock_state) else None
+    return record.holder if record.is_valid(now_us, lock=lock_state) else None
 
 
-def _next_lease(
+def _claim_next_lease(
     location: Location,
     holder: LeaseHolder,
     clock: Clock,
@@ -124,7 +124,7 @@ def _next_lease(
             record is not None
             and not is_ours
             and not takeover
-            and record.is_in_force(now_us, lock=lock_state)
+            and record.is_valid(now_us, lock=lock_state)
         ):
             raise StoreInUseError(location.url, str(record.holder))
         if is_current is not None and not is_current():
@@ -143,7 +143,7 @@ def _next_lease(
         try:
             lease.check()  # 5
         except FencedError as error:
-            raise StoreInUseError(location.url, _newest_holder(location)) from error
+            raise StoreInUseError(location.url, _describe_newest_holder(location)) from error
         return lease
     raise StoreUnavailableError(
         f"cannot lock store {location.url}: {_ATTEMPTS} other processes in a row locked it first; stop "
@@ -161,7 +161,7 @@ class Lease:
         self._record = record
         self._clock = clock
         self._lock = lock
-        # The last token that advance() tried to take. Its record may exist although the store reported an error.
+        # The last token that next_fencing_token() tried to take. Its record may exist although the store reported an error.
         self._attempted_token = record.fencing_token
 
     def __enter__(self) -> Self:
@@ -217,7 +217,7 @@ class Lease:
             return
         if self._lock is None:
             # At a takeover, the previous process may still have held the lock.
-            self._lock, _ = _StoreLock.try_take(self._location)
+            self._lock, _ = _StoreLock.try_acquire(self._location)
         locked = self._lock is not None
         self._write(replace(self._record, holder=holder, renewed_us=now_us, locked=locked))
 
@@ -236,7 +236,7 @@ class Lease:
             if self._lock is not None:
                 self._lock.release()
 
-    def advance(self) -> int:
+    def next_fencing_token(self) -> int:
         """Increment the lease's fencing token, and return the new token.
 
         Raises FencedError if another process has taken the lease. After StoreUnavailableError, the lease is
@@ -266,7 +266,7 @@ class Lease:
 class StoreLease(Lease):
     """A thread-safe write lock on a checkpoint store, which a job holds for as long as its process runs.
 
-    advance() increments the lock's fencing token, and writes use the newest token.
+    next_fencing_token() increments the lock's fencing token, and writes use the newest token.
     """
 
     def __init__(
@@ -283,8 +283,8 @@ class StoreLease(Lease):
 
         successor: Take over from a process of the same job, even a live one. is_current: See acquire_lease().
         """
-        self._renewing = threading.Lock()
-        takeover = successor and _is_held_by_the_same_job(location, holder)
+        self._renew_lock = threading.Lock()
+        takeover = successor and _is_held_by_same_job(location, holder)
         self._newest = acquire_lease(
             location,
             holder,
@@ -301,21 +301,21 @@ class StoreLease(Lease):
     def fencing_token(self) -> int:
         return self._newest.fencing_token
 
-    def advance(self) -> int:
+    def next_fencing_token(self) -> int:
         """Take and return the next fencing token for writes. Raises FencedError or StoreUnavailableError."""
-        with self._renewing:
-            return self._newest.advance()
+        with self._renew_lock:
+            return self._newest.next_fencing_token()
 
     def check(self) -> None:
-        with self._renewing:
+        with self._renew_lock:
             self._newest.check()
 
     def renew(self, admin: str | None = None) -> None:
-        with self._renewing:
+        with self._renew_lock:
             self._newest.renew(admin)
 
     def release(self) -> None:
-        with self._renewing:
+        with self._renew_lock:
             self._newest.release()
 
 
@@ -329,7 +329,7 @@ class _StoreLock:
         self._fd: int | None = fd
 
     @staticmethod
-    def try_take(location: Location) -> tuple[_StoreLock | None, LockState]:
+    def try_acquire(location: Location) -> tuple[_StoreLock | None, LockState]:
         """Try to lock a local store. Return the lock or None, and whether it was free, held or unknown.
 
         Raises StoreUnavailableError if the lock file is missing and cannot be created.
@@ -359,12 +359,12 @@ class _StoreLock:
             os.close(fd)
 
 
-def _is_held_by_the_same_job(location: Location, holder: LeaseHolder) -> bool:
+def _is_held_by_same_job(location: Location, holder: LeaseHolder) -> bool:
     """Return whether the store's last writer is a process of the same job. Raises StoreUnavailableError."""
     _, record = newest_lease(location)
     return record is not None and record.holder.who == holder.who
 
 
-def _newest_holder(location: Location) -> str:
+def _describe_newest_holder(location: Location) -> str:
     fencing_token, record = newest_lease(location)
     return str(record.holder) if record else f"the process with fencing token {fencing_token}"

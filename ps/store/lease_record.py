@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from trilith.base.errors import CorruptFileError, FileMissingError
-from trilith.base.system import is_alive, kernel_identity, start_ticks
-from trilith.ps.block.fields import Fields
-from trilith.ps.store.envelope import FileKind, open_record, seal_record
-from trilith.ps.store.names import LEASES, fencing_token_of, lease_name
+from trilith.base.system import boot_and_namespace_ids, is_process_alive, process_start_ticks
+from trilith.ps.block.fields import FieldReader
+from trilith.ps.store.envelope import FileKind, decode_record, encode_record
+from trilith.ps.store.names import LEASES, lease_name, parse_fencing_token
 
 if TYPE_CHECKING:
     from trilith.ps.store.location import Location
@@ -50,36 +50,40 @@ class LeaseHolder:
     admin: str | None = None
 
     @staticmethod
-    def of_this_process(
+    def for_this_process(
         who: str, admin: str | None = None, *, is_replaced: bool = False
     ) -> LeaseHolder:
         """Describe this process, with a new nonce on every call."""
-        boot, namespace = kernel_identity()
+        boot, namespace = boot_and_namespace_ids()
         return LeaseHolder(
             who=who,
             host=socket.gethostname(),
             pid=os.getpid(),
             boot=boot,
             namespace=namespace,
-            started=start_ticks(os.getpid()) or 0,
+            started=process_start_ticks(os.getpid()) or 0,
             nonce=secrets.token_hex(8) + (_REPLACED if is_replaced else ""),
             admin=admin,
         )
 
     @property
-    def is_replaced(self) -> bool:
+    def is_replaced_on_failure(self) -> bool:
         """Whether another process takes over if this one dies, as on a cluster."""
         return self.nonce.endswith(_REPLACED)
 
     def is_on_this_kernel(self) -> bool:
         """Return whether the holder ran on this machine since the last boot, possibly in another container."""
-        return bool(self.boot) and self.boot == kernel_identity()[0]
+        return bool(self.boot) and self.boot == boot_and_namespace_ids()[0]
 
     def is_running(self) -> bool | None:
         """Return whether the holder is alive, or None if this process cannot tell."""
-        if not self.boot or not self.namespace or (self.boot, self.namespace) != kernel_identity():
+        if (
+            not self.boot
+            or not self.namespace
+            or (self.boot, self.namespace) != boot_and_namespace_ids()
+        ):
             return None
-        return is_alive(self.pid, self.started)
+        return is_process_alive(self.pid, self.started)
 
     def __str__(self) -> str:
         admin = f", admin service at {self.admin}" if self.admin else ""
@@ -101,7 +105,7 @@ class LeaseRecord:
     locked: bool = False
     released: bool = False
 
-    def is_in_force(self, now_us: int, *, lock: LockState = "unknown") -> bool:
+    def is_valid(self, now_us: int, *, lock: LockState = "unknown") -> bool:
         """Return whether the lease is still valid, so that its holder may write.
 
         A released lease or a dead holder makes it invalid. On the same machine, the store's file lock
@@ -128,10 +132,10 @@ def read_leases(location: Location) -> list[LeaseRecord]:
     return found
 
 
-def lease_in_force(location: Location, now_us: int) -> LeaseRecord | None:
+def active_lease(location: Location, now_us: int) -> LeaseRecord | None:
     """Return the lease of the store's current writer, if one is visible. Raises StoreUnavailableError."""
     _, record = newest_lease(location)
-    return record if record is not None and record.is_in_force(now_us) else None
+    return record if record is not None and record.is_valid(now_us) else None
 
 
 def newest_lease(location: Location) -> tuple[int, LeaseRecord | None]:
@@ -145,7 +149,7 @@ def newest_lease(location: Location) -> tuple[int, LeaseRecord | None]:
 
 def fencing_tokens(location: Location) -> list[int]:
     """Return the fencing tokens of all lease records in ascending order, including corrupt records."""
-    found = (fencing_token_of(info.name) for info in location.list(LEASES))
+    found = (parse_fencing_token(info.name) for info in location.list(LEASES))
     return sorted(fencing_token for fencing_token in found if fencing_token is not None)
 
 
@@ -162,7 +166,7 @@ def read_lease(location: Location, fencing_token: int) -> LeaseRecord | None:
 def check_lease_file(location: Location, name: str) -> None:
     """Verify one lock (lease) file of a checkpoint store. Raises a StoreError if it is unusable."""
     record = decode_lease(location.read(name), name)
-    if record.fencing_token != fencing_token_of(name):
+    if record.fencing_token != parse_fencing_token(name):
         raise CorruptFileError(
             name,
             f"the file is corrupt: it holds lease number {record.fencing_token}, which its name "
@@ -172,7 +176,7 @@ def check_lease_file(location: Location, name: str) -> None:
 
 def encode_lease(record: LeaseRecord) -> bytes:
     holder = record.holder
-    return seal_record(
+    return encode_record(
         FileKind.LEASE,
         [
             record.fencing_token,
@@ -197,24 +201,24 @@ def encode_lease(record: LeaseRecord) -> bytes:
 
 def decode_lease(data: bytes, name: str) -> LeaseRecord:
     """Parse the lease file `name`. Raises CorruptFileError or ForeignFileError."""
-    fields = Fields(name, open_record(FileKind.LEASE, data, name), "lease", 7)
-    fencing_token = fields.integer()
-    who = fields.inner("holder", 8)
+    fields = FieldReader(name, decode_record(FileKind.LEASE, data, name), "lease", 7)
+    fencing_token = fields.read_int()
+    who = fields.read_nested("holder", 8)
     return LeaseRecord(
         fencing_token=fencing_token,
         holder=LeaseHolder(
-            who=who.text(),
-            host=who.text(),
-            pid=who.integer(),
-            boot=who.text(),
-            namespace=who.text(),
-            started=who.integer(),
-            nonce=who.text(),
-            admin=who.optional_text(),
+            who=who.read_str(),
+            host=who.read_str(),
+            pid=who.read_int(),
+            boot=who.read_str(),
+            namespace=who.read_str(),
+            started=who.read_int(),
+            nonce=who.read_str(),
+            admin=who.read_optional_str(),
         ),
-        taken_us=fields.time_us(),
-        renewed_us=fields.time_us(),
-        lease_us=fields.integer(),
-        locked=fields.flag(),
-        released=fields.flag(),
+        taken_us=fields.read_time_us(),
+        renewed_us=fields.read_time_us(),
+        lease_us=fields.read_int(),
+        locked=fields.read_bool(),
+        released=fields.read_bool(),
     )

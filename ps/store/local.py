@@ -13,16 +13,16 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Self
 
 from trilith.base.errors import FileMissingError, SpecError, StoreUnavailableError
-from trilith.base.local_path import local_path
+from trilith.base.local_path import resolve_local_path
 from trilith.base.system import start_writeback, sync_file, sync_folder
 from trilith.ps.store.location import (
     UNFINISHED,
     FileInfo,
     Location,
-    check_name,
-    forget,
-    is_left_behind,
-    temporary_name,
+    is_orphaned_temp_file,
+    release_temporary_name,
+    reserve_temporary_name,
+    split_safe_name,
 )
 from trilith.ps.store.names import IDENTITY
 
@@ -58,7 +58,7 @@ class LocalLocation(Location):
     def __init__(self, path: str) -> None:
         # The store's own path may contain symbolic links, because the operator chose it.
         try:
-            self.path = local_path(path).resolve()
+            self.path = resolve_local_path(path).resolve()
         except SpecError as error:
             raise SpecError(f"store: {error}") from error
         except (OSError, RuntimeError) as error:
@@ -68,16 +68,16 @@ class LocalLocation(Location):
         self.url = str(self.path)
 
     def read(self, name: str) -> bytes:
-        with self._translated_errors(name, "read"), self._opened(name) as fd:
+        with self._translate_errors(name, "read"), self._open_for_reading(name) as fd:
             return _read_up_to(fd, os.fstat(fd).st_size)
 
     def read_range(self, name: str, offset: int, size: int) -> bytes:
-        with self._translated_errors(name, "read"), self._opened(name) as fd:
+        with self._translate_errors(name, "read"), self._open_for_reading(name) as fd:
             os.lseek(fd, offset, os.SEEK_SET)
             return _read_up_to(fd, min(size, max(0, os.fstat(fd).st_size - offset)))
 
     def read_into(self, name: str, offset: int, buffer: memoryview) -> int:
-        with self._translated_errors(name, "read"), self._opened(name) as fd:
+        with self._translate_errors(name, "read"), self._open_for_reading(name) as fd:
             done = 0
             while done < len(buffer):
                 n = os.preadv(fd, [buffer[done:]], offset + done)
@@ -87,17 +87,17 @@ class LocalLocation(Location):
             return done
 
     def size(self, name: str) -> int:
-        with self._translated_errors(name, "read"), self._opened(name) as fd:
+        with self._translate_errors(name, "read"), self._open_for_reading(name) as fd:
             return os.fstat(fd).st_size
 
     def create(self, name: str, data: bytes) -> bool:
         with (
-            self._translated_errors(name, "written"),
-            self._folder(name, make=True) as (folder, last),
+            self._translate_errors(name, "written"),
+            self._open_parent_folder(name, make=True) as (folder, last),
         ):
-            unfinished, fd = _unfinished(folder, last)
+            unfinished, fd = _create_temporary_file(folder, last)
             try:
-                with _Descriptor(fd) as out:
+                with _DescriptorWriter(fd) as out:
                     out.write(data)
                     out.sync()
                 try:
@@ -109,20 +109,20 @@ class LocalLocation(Location):
                         raise
                     return _create_without_link(folder, last, data)
             finally:
-                _unlink_if_there(unfinished, folder)
-                forget(unfinished)
+                _unlink_if_exists(unfinished, folder)
+                release_temporary_name(unfinished)
             sync_file(folder)
             return True
 
     @contextmanager
     def writer(self, name: str) -> Iterator[FileWriter]:
         with (
-            self._translated_errors(name, "written"),
-            self._folder(name, make=True) as (folder, last),
+            self._translate_errors(name, "written"),
+            self._open_parent_folder(name, make=True) as (folder, last),
         ):
-            unfinished, fd = _unfinished(folder, last)
+            unfinished, fd = _create_temporary_file(folder, last)
             try:
-                with _Descriptor(fd) as out:
+                with _DescriptorWriter(fd) as out:
                     # An OSError raised in the caller's block is not translated.
                     try:
                         yield _TranslatingWriter(self.full_name(name), out)
@@ -131,28 +131,28 @@ class LocalLocation(Location):
                     out.sync()
                 os.rename(unfinished, last, src_dir_fd=folder, dst_dir_fd=folder)
             except BaseException:
-                _unlink_if_there(unfinished, folder)
+                _unlink_if_exists(unfinished, folder)
                 raise
             finally:
-                forget(unfinished)
+                release_temporary_name(unfinished)
             sync_file(folder)
 
     def list(self, folder: str = "") -> Listing:
-        return [info for info in self._walk(folder) if UNFINISHED not in info.name]
+        return [info for info in self._list_files(folder) if UNFINISHED not in info.name]
 
     def list_unfinished(self) -> Listing:
-        return [info for info in self._walk("") if is_left_behind(info.name)]
+        return [info for info in self._list_files("") if is_orphaned_temp_file(info.name)]
 
     def delete(self, names: Iterable[str]) -> None:
         by_folder: dict[str, list[str]] = {}
         for name in names:
             by_folder.setdefault(name.rpartition("/")[0], []).append(name)
         for among in by_folder.values():
-            with self._translated_errors(among[0], "deleted"):
+            with self._translate_errors(among[0], "deleted"):
                 try:
-                    with self._folder(among[0], make=False) as (fd, _):
+                    with self._open_parent_folder(among[0], make=False) as (fd, _):
                         for name in among:
-                            _unlink_if_there(check_name(name)[-1], fd)
+                            _unlink_if_exists(split_safe_name(name)[-1], fd)
                         sync_file(fd)
                 except FileNotFoundError:
                     continue
@@ -162,9 +162,9 @@ class LocalLocation(Location):
             return True
         return any((folder / IDENTITY).exists() for folder in self.path.parents)
 
-    def _walk(self, folder: str) -> Listing:
-        start = self.path.joinpath(*check_name(folder)) if folder else self.path
-        with self._translated_errors(folder or ".", "listed"):
+    def _list_files(self, folder: str) -> Listing:
+        start = self.path.joinpath(*split_safe_name(folder)) if folder else self.path
+        with self._translate_errors(folder or ".", "listed"):
             try:
                 fd = os.open(start, _FOLDER)
             except OSError as error:
@@ -172,15 +172,15 @@ class LocalLocation(Location):
                     return []
                 raise
             try:
-                found = list(_files_in(fd, f"{folder}/" if folder else ""))
+                found = list(_walk_files(fd, f"{folder}/" if folder else ""))
             finally:
                 os.close(fd)
         return sorted(found, key=lambda info: info.name)
 
     @contextmanager
-    def _folder(self, name: str, *, make: bool) -> Iterator[tuple[int, str]]:
+    def _open_parent_folder(self, name: str, *, make: bool) -> Iterator[tuple[int, str]]:
         """Yield a descriptor of the file's folder, and the file's name within it."""
-        *folders, last = check_name(name)
+        *folders, last = split_safe_name(name)
         if make and not self.path.is_dir():
             _make_root(self.path)
         fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
@@ -200,8 +200,8 @@ class LocalLocation(Location):
             os.close(fd)
 
     @contextmanager
-    def _opened(self, name: str) -> Iterator[int]:
-        with self._folder(name, make=False) as (folder, last):
+    def _open_for_reading(self, name: str) -> Iterator[int]:
+        with self._open_parent_folder(name, make=False) as (folder, last):
             # Without O_NONBLOCK, opening a pipe would block forever.
             flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
             fd = os.open(last, flags, dir_fd=folder)
@@ -213,7 +213,7 @@ class LocalLocation(Location):
                 os.close(fd)
 
     @contextmanager
-    def _translated_errors(self, name: str, what: str) -> Iterator[None]:
+    def _translate_errors(self, name: str, what: str) -> Iterator[None]:
         try:
             yield
         except _CallersError as wrapped:
@@ -224,14 +224,14 @@ class LocalLocation(Location):
         except OSError as error:
             if isinstance(error, FileNotFoundError) and what == "read":
                 raise FileMissingError(self.url, name) from error
-            raise _unavailable(self.full_name(name), what, error) from error
+            raise _unavailable_error(self.full_name(name), what, error) from error
 
 
 class _CallersError(Exception):
     """A wrapper for an OSError from the caller's code, which must not be reported as a store error."""
 
 
-class _Descriptor:
+class _DescriptorWriter:
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._written_bytes = self._sent_bytes = 0
@@ -251,9 +251,9 @@ class _Descriptor:
             written = os.write(self._fd, view[:_SENT_BYTES])
             view, self._written_bytes = view[written:], self._written_bytes + written
             if self._written_bytes - self._sent_bytes >= _SENT_BYTES:
-                self._send()
+                self._start_writeback()
 
-    def _send(self) -> None:
+    def _start_writeback(self) -> None:
         """Ask Linux to start writing the data so far to disk, so that sync() waits only for the last part."""
         start_writeback(self._fd, self._sent_bytes, self._written_bytes - self._sent_bytes)
         self._sent_bytes = self._written_bytes
@@ -265,7 +265,7 @@ class _Descriptor:
 class _TranslatingWriter:
     """A file writer that converts its own OSErrors to StoreUnavailableError."""
 
-    def __init__(self, full_name: str, out: _Descriptor) -> None:
+    def __init__(self, full_name: str, out: _DescriptorWriter) -> None:
         self._full_name = full_name
         self._out = out
 
@@ -273,27 +273,27 @@ class _TranslatingWriter:
         try:
             self._out.write(data)
         except OSError as error:
-            raise _unavailable(self._full_name, "written", error) from error
+            raise _unavailable_error(self._full_name, "written", error) from error
 
 
-def _unavailable(full_name: str, what: str, error: OSError) -> StoreUnavailableError:
+def _unavailable_error(full_name: str, what: str, error: OSError) -> StoreUnavailableError:
     advice = _ADVICE.get(error.errno or 0, "check the folder and the disk it is on")
     return StoreUnavailableError(
         f"{full_name} could not be {what}: {error.strerror or error}; {advice}"
     )
 
 
-def _unfinished(folder: int, name: str) -> tuple[str, int]:
+def _create_temporary_file(folder: int, name: str) -> tuple[str, int]:
     """Create a file under a temporary name, and return the name and descriptor."""
     while True:
-        candidate = temporary_name(name)
+        candidate = reserve_temporary_name(name)
         try:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
             return candidate, os.open(candidate, flags, 0o666, dir_fd=folder)
         except FileExistsError:  # left by a process with the same PID, possibly on another machine
-            forget(candidate)
+            release_temporary_name(candidate)
         except BaseException:
-            forget(candidate)
+            release_temporary_name(candidate)
             raise
 
 
@@ -306,7 +306,7 @@ def _create_without_link(folder: int, name: str, data: bytes) -> bool:
         fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=folder)
     except FileExistsError:
         return False
-    with _Descriptor(fd) as out:
+    with _DescriptorWriter(fd) as out:
         out.write(data)
         out.sync()
     sync_file(folder)
@@ -341,14 +341,14 @@ def _make_folder(name: str, parent: int) -> None:
     sync_file(parent)
 
 
-def _unlink_if_there(name: str, folder: int) -> None:
+def _unlink_if_exists(name: str, folder: int) -> None:
     try:
         os.unlink(name, dir_fd=folder)
     except FileNotFoundError:
         return
 
 
-def _files_in(folder: int, inside: str) -> Iterator[FileInfo]:
+def _walk_files(folder: int, inside: str) -> Iterator[FileInfo]:
     """Yield the files under an open folder recursively, with `inside` as the prefix of their names."""
     with os.scandir(folder) as entries:
         listed = list(entries)
@@ -357,7 +357,7 @@ def _files_in(folder: int, inside: str) -> Iterator[FileInfo]:
             if entry.is_dir(follow_symlinks=False):
                 inner = os.open(entry.name, _FOLDER, dir_fd=folder)
                 try:
-                    yield from _files_in(inner, f"{inside}{entry.name}/")
+                    yield from _walk_files(inner, f"{inside}{entry.name}/")
                 finally:
                     os.close(inner)
             elif entry.is_file(follow_symlinks=False):

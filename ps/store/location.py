@@ -117,7 +117,7 @@ class Location(ABC):
     def is_within(self, other: Location) -> bool:
         """Return whether this location is inside `other` or inside any other store."""
 
-    def why_empty(self) -> str:
+    def empty_reason(self) -> str:
         """Return the likely reason that this location has no store files, for an error message."""
         return "nothing was ever written there"
 
@@ -126,7 +126,7 @@ class Location(ABC):
         return f"{self.url}/{name}"
 
 
-def check_name(name: str) -> list[str]:
+def split_safe_name(name: str) -> list[str]:
     """Split a file name into its components. Raises StoreError if it could escape the store."""
     parts = name.split("/")
     if not all(_NAME_PART.fullmatch(part) for part in parts):
@@ -143,26 +143,26 @@ _COUNTER = itertools.count()
 _writing: set[str] = set()
 
 
-def temporary_name(name: str) -> str:
-    """Reserve a temporary name for a file until forget() is called.
+def reserve_temporary_name(name: str) -> str:
+    """Reserve a temporary name for a file until release_temporary_name() is called.
 
     The name is unique within this process, and unlikely to be used by another.
     """
     beside = f"{name}{UNFINISHED}{os.getpid()}-{next(_COUNTER)}"
-    _writing.add(_own_part(beside))
+    _writing.add(_temporary_suffix(beside))
     return beside
 
 
-def forget(beside: str) -> None:
-    """Release a name reserved by temporary_name(), once its file is renamed, deleted or abandoned."""
-    _writing.discard(_own_part(beside))
+def release_temporary_name(beside: str) -> None:
+    """Release a name reserved by reserve_temporary_name(), once its file is renamed, deleted or abandoned."""
+    _writing.discard(_temporary_suffix(beside))
 
 
-def is_left_behind(name: str) -> bool:
+def is_orphaned_temp_file(name: str) -> bool:
     """Return whether a file is an unfinished temporary file that this process is not writing."""
-    pid, _, number = (own := _own_part(name)).partition("-")
+    pid, _, number = (own := _temporary_suffix(name)).partition("-")
     return UNFINISHED in name and pid.isdecimal() and number.isdecimal() and own not in _writing
 
 
-def _own_part(name: str) -> str:
+def _temporary_suffix(name: str) -> str:
     return name.rpartition(UNFINISHED)[2]

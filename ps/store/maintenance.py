@@ -18,15 +18,15 @@ from trilith.base.errors import (
     StoreError,
     StoreUnavailableError,
 )
-from trilith.base.priority import run_behind_training
+from trilith.base.priority import run_below_training
 from trilith.ps.store.age import CheckpointAges
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compaction import compact, merge_runs, runs_to_merge
-from trilith.ps.store.names import base_name, block_name, cursor_of, manifest_name
+from trilith.ps.store.names import base_name, block_name, manifest_name, parse_cursor
 from trilith.ps.store.retention import prune
 from trilith.ps.store.settings import CompactSection, KeepSection
-from trilith.ps.store.tasks import StoreTask, run_in_place
-from trilith.ps.stream import oldest
+from trilith.ps.store.tasks import StoreTask, run_tasks_serially
+from trilith.ps.stream import min_positions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -44,50 +44,52 @@ if TYPE_CHECKING:
 class StoreUsage:
     """A store's checkpoint count and size, measured by listing and updated incrementally in between.
 
-    add() and the properties are thread-safe, but only one thread at a time may call count().
+    add() and the properties are thread-safe, but only one thread at a time may call recount().
     """
 
     def __init__(self) -> None:
-        self._changing = threading.Lock()
+        self._usage_lock = threading.Lock()
         self._checkpoints: set[Cursor] = set()
-        # The approximate size of the store's files. New manifests are included only after count() runs.
+        # The approximate size of the store's files. New manifests are included only after recount() runs.
         self.bytes = 0
         # Checkpoints added since the last count began. Its listing may or may not include them.
-        self._since: dict[Cursor, int] = {}
+        self._added_since: dict[Cursor, int] = {}
         # Bytes of blocks that the last count found before their checkpoint was added.
-        self._early: dict[Cursor, int] = {}
+        self._counted_early: dict[Cursor, int] = {}
 
     @property
-    def checkpoints(self) -> int:
+    def checkpoint_count(self) -> int:
         return len(self._checkpoints)
 
     def add(self, at: Cursor, size: int) -> None:
         """Record a new checkpoint whose incremental files total `size` bytes."""
-        with self._changing:
+        with self._usage_lock:
             if at not in self._checkpoints:
                 self._checkpoints.add(at)
-                self.bytes += max(size - self._early.pop(at, 0), 0)
-            self._since[at] = size
+                self.bytes += max(size - self._counted_early.pop(at, 0), 0)
+            self._added_since[at] = size
 
-    def count(self, location: Location) -> Counter[str]:
+    def recount(self, location: Location) -> Counter[str]:
         """Recount by listing the store, and return the file sizes. StoreUnavailableError changes nothing."""
-        with self._changing:
-            self._since.clear()
+        with self._usage_lock:
+            self._added_since.clear()
         files = location.list()
         checkpoints: set[Cursor] = set()
         listed: Counter[Cursor] = Counter()
         for info in files:
-            at = cursor_of(info.name)
+            at = parse_cursor(info.name)
             if at is not None:
                 listed[at] += info.size
                 if info.name == manifest_name(at):
                     checkpoints.add(at)
-        with self._changing:
-            late = {at: size for at, size in self._since.items() if at not in checkpoints}
+        with self._usage_lock:
+            late = {at: size for at, size in self._added_since.items() if at not in checkpoints}
             self._checkpoints = checkpoints | late.keys()
             # A checkpoint's blocks appear before its manifest.
             lacking = sum(max(size - listed[at], 0) for at, size in late.items())
-            self._early = {at: size for at, size in listed.items() if at not in self._checkpoints}
+            self._counted_early = {
+                at: size for at, size in listed.items() if at not in self._checkpoints
+            }
             self.bytes = sum(info.size for info in files) + lacking
         return Counter({info.name: info.size for info in files})
 
@@ -143,7 +145,7 @@ class Maintenance:
         restored: Cursor | None = None,
         writing_since: int | None = None,
         on_kept: Callable[[Positions], None] | None = None,
-        run_tasks: RunTasks = run_in_place,
+        run_tasks: RunTasks = run_tasks_serially,
     ) -> None:
         """Create the background thread without starting it. `run_tasks` runs large compactions.
 
@@ -163,10 +165,10 @@ class Maintenance:
         self._stop = threading.Event()
         self._due = threading.Event()
         self._lock = threading.Lock()
-        self._pinning = threading.Lock()
+        self._pins_lock = threading.Lock()
         self._pins: list[Callable[[], Iterable[Cursor | None]]] = []
         self._deleting: tuple[Cursor, ...] = ()
-        self._last: Manifest | None = None
+        self._last_manifest: Manifest | None = None
         self._checkpoints_since_prune = 0
         self._bytes_since_base = 0
         self._base_bytes = 0
@@ -175,7 +177,7 @@ class Maintenance:
         self._failures_in_a_row = 0
         self.compacting = self._is_abandoned = False
         self.stored = StoreUsage()
-        self._thread = threading.Thread(target=self._run, name="compact", daemon=True)
+        self._thread = threading.Thread(target=self._maintenance_loop, name="compact", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
@@ -187,7 +189,7 @@ class Maintenance:
 
     def record(self, manifest: Manifest) -> None:
         """Record a new checkpoint without blocking. The committing thread calls this."""
-        self._last = manifest
+        self._last_manifest = manifest
         if self._policy.keep.age_s is not None:
             self._ages.record(manifest)
         self._bytes_since_base += manifest.bytes_written
@@ -214,45 +216,47 @@ class Maintenance:
 
     def protect(self, needed: Callable[[], Iterable[Cursor | None]]) -> None:
         """Keep the checkpoints that `needed` returns at each pruning. It must not block."""
-        with self._pinning:
+        with self._pins_lock:
             self._pins.append(needed)
 
     @contextmanager
-    def pinned(self, at: Cursor) -> Iterator[None]:
+    def pin_checkpoint(self, at: Cursor) -> Iterator[None]:
         """Keep a checkpoint within a context, even from a running pruning. Raises NoCheckpointError.
 
         An earlier pruning may have deleted the checkpoint, so check it within the context.
         """
 
-        def needed() -> list[Cursor]:
+        def pinned_cursors() -> list[Cursor]:
             return [at]
 
-        with self._pinning:
+        with self._pins_lock:
             if at in self._deleting:
                 raise NoCheckpointError(
                     f"checkpoint {at.epoch} of store {self._location.url} is being pruned; choose "
                     "another checkpoint (see ps-admin list)"
                 )
-            self._pins.append(needed)
+            self._pins.append(pinned_cursors)
         try:
             yield
         finally:
-            with self._pinning:
-                self._pins.remove(needed)
+            with self._pins_lock:
+                self._pins.remove(pinned_cursors)
 
-    def _needed(self) -> set[Cursor]:
+    def _pinned_checkpoints(self) -> set[Cursor]:
         found = [at for needed in tuple(self._pins) for at in needed()]
-        return {at for at in (*found, None if self._last else self._restored) if at is not None}
+        return {
+            at for at in (*found, None if self._last_manifest else self._restored) if at is not None
+        }
 
-    def _unpinned(self, planned: tuple[Cursor, ...]) -> tuple[Cursor, ...]:
+    def _claim_for_pruning(self, planned: tuple[Cursor, ...]) -> tuple[Cursor, ...]:
         """Return the checkpoints that pruning may delete. They can no longer be pinned."""
-        with self._pinning:
-            needed = self._needed()
+        with self._pins_lock:
+            needed = self._pinned_checkpoints()
             self._deleting = tuple(at for at in planned if at not in needed)
             return self._deleting
 
     @contextmanager
-    def abandoning(self) -> Iterator[None]:
+    def compaction_canceled(self) -> Iterator[None]:
         """Cancel a running compaction, and start none within the context. Only one thread may use this."""
         self._is_abandoned = True
         try:
@@ -260,7 +264,7 @@ class Maintenance:
         finally:
             self._is_abandoned = False
 
-    def _check_wanted(self, _written_bytes: int) -> None:
+    def _raise_if_abandoned(self, _written_bytes: int) -> None:
         if self._is_abandoned:
             raise _AbandonedError
 
@@ -286,14 +290,14 @@ class Maintenance:
     def _is_compaction_due(self) -> bool:
         blocks = max(len(chain.blocks) for chain in self._writer.chains)
         return blocks >= self._policy.compact_after.blocks or (
-            self._has_changed_much() and not self._has_mostly_grown()
+            self._has_changed_much() and not self._has_mostly_new_rows()
         )
 
-    def _has_mostly_grown(self) -> bool:
+    def _has_mostly_new_rows(self) -> bool:
         """Return whether the blocks hold so many new rows that a new base snapshot would save little."""
-        if not self._base_bytes or self._last is None:
+        if not self._base_bytes or self._last_manifest is None:
             return False
-        most_bytes = (1 + self._policy.compact_after.share) * self._last.rows_bytes
+        most_bytes = (1 + self._policy.compact_after.share) * self._last_manifest.rows_bytes
         return self._base_bytes + self._bytes_since_base < most_bytes
 
     def _has_changed_much(self) -> bool:
@@ -303,40 +307,40 @@ class Maintenance:
     def _is_pruning_due(self) -> bool:
         return self._checkpoints_since_prune >= self._policy.prune_checkpoints
 
-    def _run(self) -> None:
-        run_behind_training()
-        self._attempt("counting", self._count)
+    def _maintenance_loop(self) -> None:
+        run_below_training()
+        self._try_operation("counting", self._refresh_usage)
         while not self._stop.is_set():
             if not self._errors:
                 self._failures_in_a_row = 0
                 self._due.wait()
             else:
                 self._failures_in_a_row += 1
-                self._stop.wait(self._delay_s())
+                self._stop.wait(self._retry_delay_s())
             if self._stop.is_set():
                 return
             self._due.clear()
             try:
-                self._keep_up()
+                self._run_due_operations()
             except FencedError as error:
                 self._errors["upkeep"] = str(error)
                 return
 
-    def _keep_up(self) -> None:
+    def _run_due_operations(self) -> None:
         """Run the operations that are due, and retry those that failed. Raises FencedError."""
         if "counting" in self._errors:
-            self._attempt("counting", self._count)
-        if self._last is None:
+            self._try_operation("counting", self._refresh_usage)
+        if self._last_manifest is None:
             return
         compacted = False
         if self._is_compaction_due() and not self._is_abandoned:
-            compacted = self._attempt("compaction", self._compact)
+            compacted = self._try_operation("compaction", self._compact)
         else:
             self._errors.pop("compaction", None)
         if compacted or self._is_pruning_due() or "pruning" in self._errors:
-            self._attempt("pruning", lambda: self._prune(self._catalog))
+            self._try_operation("pruning", lambda: self._prune(self._catalog))
 
-    def _attempt(self, what: str, do: Callable[[], object]) -> bool:
+    def _try_operation(self, what: str, do: Callable[[], object]) -> bool:
         """Run one operation and return whether it succeeded. A failure only leaves extra files."""
         try:
             with self._lock:
@@ -364,18 +368,18 @@ class Maintenance:
             logger.warning("%s; it will be retried", text, exc_info=exc_info)
         self._errors[what] = text  # set last, so that the error is already in the log
 
-    def _delay_s(self) -> float:
+    def _retry_delay_s(self) -> float:
         delays = RetryDelays(self._policy.retry_first_s, self._policy.retry_max_s)
-        return delays.after(self._failures_in_a_row)
+        return delays.delay_after(self._failures_in_a_row)
 
-    def _count(self) -> None:
-        self._measure()
-        self._report_kept()
+    def _refresh_usage(self) -> None:
+        self._measure_store()
+        self._report_retained_offsets()
 
-    def _measure(self) -> list[tuple[ShardChain, int, list[int]]]:
+    def _measure_store(self) -> list[tuple[ShardChain, int, list[int]]]:
         """List the store. Return each shard's chain with the sizes of its base snapshot and its blocks."""
         chains, before = self._writer.chains, self._bytes_since_base
-        sizes = self.stored.count(self._location)
+        sizes = self.stored.recount(self._location)
         found = [
             (
                 chain,
@@ -396,14 +400,14 @@ class Maintenance:
         3. Start future manifests from the new files. Existing manifests do not change.
         """
         policy, after = self._policy, self._policy.compact_after
-        sized = [(chain, sizes) for chain, _, sizes in self._measure() if chain.blocks]  # 1
+        sized = [(chain, sizes) for chain, _, sizes in self._measure_store() if chain.blocks]  # 1
         plans = [
             (chain, runs_to_merge(chain, sizes, after.memory_bytes // _MERGE_COPIES))
             for chain, sizes in sized
         ]
         total_bytes = self._base_bytes + self._bytes_since_base
         may_merge &= total_bytes >= policy.compact_least_bytes and not self._has_changed_much()
-        run = run_in_place if total_bytes < policy.in_place_bytes else self._run_tasks
+        run = run_tasks_serially if total_bytes < policy.in_place_bytes else self._run_tasks
         self.compacting = True
         try:
             if may_merge and all(2 * len(runs) <= after.blocks for _, runs in plans):
@@ -411,9 +415,9 @@ class Maintenance:
                     StoreTask("compacting", chain.shard, partial(_merge_chain, chain, runs))
                     for chain, runs in plans
                 ]
-                merged = run(self._location, merges, self._check_wanted)  # 2
+                merged = run(self._location, merges, self._raise_if_abandoned)  # 2
                 for (chain, _), blocks in zip(plans, merged, strict=True):
-                    self._writer.adopt_merged(chain, blocks)  # 3
+                    self._writer.use_merged_blocks(chain, blocks)  # 3
             else:
                 tasks = [
                     StoreTask(
@@ -423,42 +427,44 @@ class Maintenance:
                     )
                     for chain, _ in plans
                 ]
-                run(self._location, tasks, self._check_wanted)  # 2
-                self._writer.adopt_bases({chain.shard: chain.cursor for chain, _ in plans})  # 3
+                run(self._location, tasks, self._raise_if_abandoned)  # 2
+                self._writer.use_base_snapshots(
+                    {chain.shard: chain.cursor for chain, _ in plans}
+                )  # 3
         finally:
             self.compacting = False
-        self._measure()
+        self._measure_store()
 
     def _prune(self, catalog: CheckpointCatalog, *, dry_run: bool = False) -> PrunePlan:
         if not dry_run:
             # A fenced writer does not know what its successor needs.
-            self._writer.check()
+            self._writer.check_lease()
             self._checkpoints_since_prune = 0
         try:
             found = prune(
                 catalog,
                 self._policy.keep,
                 now_us=self._clock.now_us(),
-                pinned=self._needed(),
+                pinned=self._pinned_checkpoints(),
                 chains=self._writer.chains,
                 writing_since=self._writing_since,
                 ages=self._ages,
                 dry_run=dry_run,
-                unused=self._unpinned,
+                unused=self._claim_for_pruning,
             )
         finally:
             if not dry_run:
                 self._deleting = ()
-        self._warn_about_doubt(found.doubtful)
+        self._warn_uncertain_ages(found.doubtful)
         if not dry_run:
-            self._count()
+            self._refresh_usage()
         return found
 
-    def _report_kept(self) -> None:
+    def _report_retained_offsets(self) -> None:
         if self._on_kept is not None:
-            self._on_kept(oldest(self._catalog.positions()))
+            self._on_kept(min_positions(self._catalog.positions()))
 
-    def _warn_about_doubt(self, doubtful: int) -> None:
+    def _warn_uncertain_ages(self, doubtful: int) -> None:
         """Warn if old checkpoints are kept because their age is uncertain, unless this was already logged."""
         if doubtful and not self._is_doubt_reported:
             logger.warning(

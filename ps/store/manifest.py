@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, SpecError
 from trilith.ps.block.block import Cursor
-from trilith.ps.block.fields import Fields
+from trilith.ps.block.fields import FieldReader
 from trilith.ps.features import FeatureDescription
 from trilith.ps.store.description import (
     DenseDescription,
@@ -21,8 +21,8 @@ from trilith.ps.store.description import (
     TableDescription,
     row_bytes,
 )
-from trilith.ps.store.envelope import FileKind, open_record, seal_record
-from trilith.ps.store.names import cursor_of, snapshot_of
+from trilith.ps.store.envelope import FileKind, decode_record, encode_record
+from trilith.ps.store.names import parse_cursor, parse_snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -45,7 +45,7 @@ class ShardChain:
     """The files that restore one shard: a full snapshot, then incremental updates (`blocks`) in order.
 
     base: The snapshot's version, or None to start empty. positions: The restored shard's stream offsets.
-    Any block but the last may be a merged block (ps.store.names.merged_at).
+    Any block but the last may be a merged block (ps.store.names.merged_cursor).
     """
 
     shard: int
@@ -126,21 +126,21 @@ class Snapshot:
 
 def encode_manifest(manifest: Manifest) -> bytes:
     """Serialize a manifest deterministically."""
-    return seal_record(FileKind.MANIFEST, manifest_fields(manifest))
+    return encode_record(FileKind.MANIFEST, manifest_to_fields(manifest))
 
 
 def decode_manifest(data: bytes, name: str) -> Manifest:
     """Parse a checkpoint manifest file. Raises CorruptFileError, or ForeignFileError for another version."""
-    manifest = read_manifest(open_record(FileKind.MANIFEST, data, name), name)
-    if cursor_of(name) != manifest.at:
-        raise Fields(name, [], "").malformed(
+    manifest = manifest_from_fields(decode_record(FileKind.MANIFEST, data, name), name)
+    if parse_cursor(name) != manifest.at:
+        raise FieldReader(name, [], "").corruption_error(
             "the file does not match its name: it holds the checkpoint of model version "
             f"{manifest.at.epoch} (fencing token {manifest.at.generation})"
         )
     return manifest
 
 
-def manifest_fields(manifest: Manifest) -> list[object]:
+def manifest_to_fields(manifest: Manifest) -> list[object]:
     """Convert a manifest to nested lists, strings and numbers for msgpack."""
     return [
         *manifest.at,
@@ -150,7 +150,7 @@ def manifest_fields(manifest: Manifest) -> list[object]:
             [
                 chain.shard,
                 None if chain.base is None else list(chain.base),
-                _runs(chain.blocks),
+                _encode_runs(chain.blocks),
                 sorted(chain.positions.items()),
             ]
             for chain in manifest.shards
@@ -167,25 +167,26 @@ def manifest_fields(manifest: Manifest) -> list[object]:
     ]
 
 
-def read_manifest(payload: object, name: str) -> Manifest:
-    """Build a manifest from the output of manifest_fields(). Raises CorruptFileError."""
-    fields = Fields(name, payload, "manifest", 14)
+def manifest_from_fields(payload: object, name: str) -> Manifest:
+    """Build a manifest from the output of manifest_to_fields(). Raises CorruptFileError."""
+    fields = FieldReader(name, payload, "manifest", 14)
     return Manifest(
-        at=fields.cursor(),
-        model=fields.text(),
-        description=_read_description(fields.inner("description")),
+        at=fields.read_cursor(),
+        model=fields.read_str(),
+        description=_read_description(fields.read_nested("description")),
         shards=_read_chains(fields),
-        positions=fields.numbers_by_name("position"),
-        event_ts_us=fields.time_us(),
-        created_us=fields.time_us(),
-        ingest_us=fields.optional_time_us(),
-        bytes_written=fields.integer(),
-        rows=fields.numbers_by_name("rows"),
-        aligned=fields.flag(),
+        positions=fields.read_ints_by_name("position"),
+        event_ts_us=fields.read_time_us(),
+        created_us=fields.read_time_us(),
+        ingest_us=fields.read_optional_time_us(),
+        bytes_written=fields.read_int(),
+        rows=fields.read_ints_by_name("rows"),
+        aligned=fields.read_bool(),
         skips={
-            partition: _read_ranges(entry) for partition, entry in fields.named("skipped range", 2)
+            partition: _read_ranges(entry)
+            for partition, entry in fields.read_named("skipped range", 2)
         },
-        worker=fields.octets(),
+        worker=fields.read_bytes(),
     )
 
 
@@ -221,97 +222,103 @@ def _dense_fields(name: str, variable: DenseDescription) -> list[object]:
     return [*fields, True] if variable.sliced else [*fields]
 
 
-def _read_dense(variable: Fields, *, has_parts: bool) -> DenseDescription:
+def _read_dense(variable: FieldReader, *, has_parts: bool) -> DenseDescription:
     length = 5 if has_parts else 4
     if variable.length not in (length, length + 1):
-        raise variable.malformed(f"is not a list of {length} or {length + 1} fields")
+        raise variable.corruption_error(f"is not a list of {length} or {length + 1} fields")
     return DenseDescription(
-        shape=_read_shape(variable.inner("shape")),
-        state_size=variable.integer(),
-        optimizer=variable.text(),
-        parts=_read_parts(variable.inner("parts")) if has_parts else (),
-        sliced=variable.length > length and variable.flag(),
+        shape=_read_shape(variable.read_nested("shape")),
+        state_size=variable.read_int(),
+        optimizer=variable.read_str(),
+        parts=_read_parts(variable.read_nested("parts")) if has_parts else (),
+        sliced=variable.length > length and variable.read_bool(),
     )
 
 
-def _read_description(fields: Fields) -> ModelDescription:
+def _read_description(fields: FieldReader) -> ModelDescription:
     """Parse a model description. Early ones have no features, and their dense variables have no parts."""
     is_named = fields.length > _FIELDS_BEFORE_FEATURES
     return ModelDescription(
-        seed=fields.integer(least=-(1 << 63), most=(1 << 64) - 1),
+        seed=fields.read_int(least=-(1 << 63), most=(1 << 64) - 1),
         tables={
             name: TableDescription(
-                width=table.integer(),
-                state_width=table.integer(),
-                optimizer=table.text(),
-                initializer=table.text(),
-                slots={slot.integer(): slot.text() for slot in table.entries("slot", 2)},
+                width=table.read_int(),
+                state_width=table.read_int(),
+                optimizer=table.read_str(),
+                initializer=table.read_str(),
+                slots={slot.read_int(): slot.read_str() for slot in table.read_entries("slot", 2)},
             )
-            for name, table in fields.named("table", 6)
+            for name, table in fields.read_named("table", 6)
         },
         dense={
             name: _read_dense(variable, has_parts=is_named)
-            for name, variable in fields.named("dense variable", None)
+            for name, variable in fields.read_named("dense variable", None)
         },
-        features=_read_features(fields.optional_inner("features")) if is_named else None,
-        recipe=fields.text() if fields.length > _FIELDS_BEFORE_RECIPE else None,
+        features=_read_features(fields.read_optional_nested("features")) if is_named else None,
+        recipe=fields.read_str() if fields.length > _FIELDS_BEFORE_RECIPE else None,
     )
 
 
-def _read_parts(axes: Fields) -> tuple[Parts | None, ...]:
+def _read_parts(axes: FieldReader) -> tuple[Parts | None, ...]:
     found: list[Parts | None] = []
     for _ in range(axes.length):
-        parts = axes.optional_inner("parts of an axis")
+        parts = axes.read_optional_nested("parts of an axis")
         found.append(
             None
             if parts is None
             else tuple(
-                (part.text(), part.integer())
-                for part in (parts.inner("part", 2) for _ in range(parts.length))
+                (part.read_str(), part.read_int())
+                for part in (parts.read_nested("part", 2) for _ in range(parts.length))
             )
         )
     return tuple(found)
 
 
-def _read_features(features: Fields | None) -> Features | None:
+def _read_features(features: FieldReader | None) -> Features | None:
     if features is None:
         return None
     return tuple(
         FeatureDescription(
-            name=entry.text(),
-            kind=entry.text(),
-            settings=tuple((pair.text(), pair.text()) for pair in entry.entries("setting", 2)),
-            table=entry.optional_text(),
-            slot=entry.optional_integer(),
-            members=tuple(member.text() for member in entry.entries("member", 1)),
-            in_use=entry.flag(),
+            name=entry.read_str(),
+            kind=entry.read_str(),
+            settings=tuple(
+                (pair.read_str(), pair.read_str()) for pair in entry.read_entries("setting", 2)
+            ),
+            table=entry.read_optional_str(),
+            slot=entry.read_optional_int(),
+            members=tuple(member.read_str() for member in entry.read_entries("member", 1)),
+            in_use=entry.read_bool(),
         )
-        for entry in (features.inner("feature", 7) for _ in range(features.length))
+        for entry in (features.read_nested("feature", 7) for _ in range(features.length))
     )
 
 
-def _read_shape(extents: Fields) -> tuple[int, ...]:
-    return tuple(extents.integer() for _ in range(extents.length))
+def _read_shape(extents: FieldReader) -> tuple[int, ...]:
+    return tuple(extents.read_int() for _ in range(extents.length))
 
 
-def _read_chains(fields: Fields) -> tuple[ShardChain, ...]:
+def _read_chains(fields: FieldReader) -> tuple[ShardChain, ...]:
     chains: list[ShardChain] = []
-    for entry in fields.entries("chain", 4):
-        shard = entry.integer()
+    for entry in fields.read_entries("chain", 4):
+        shard = entry.read_int()
         if shard != len(chains):
-            raise fields.malformed(f"lists shard {shard} where shard {len(chains)} was expected")
-        base = entry.optional_cursor()
+            raise fields.corruption_error(
+                f"lists shard {shard} where shard {len(chains)} was expected"
+            )
+        base = entry.read_optional_cursor()
         blocks = _read_runs(entry)
         epochs = list(map(itemgetter(0), (base or Cursor(-1, 0), *blocks)))
         if not all(map(lt, epochs, epochs[1:])):
-            raise fields.malformed(f"lists the checkpoint files of shard {shard} out of order")
-        chains.append(ShardChain(shard, base, blocks, entry.numbers_by_name("position")))
+            raise fields.corruption_error(
+                f"lists the checkpoint files of shard {shard} out of order"
+            )
+        chains.append(ShardChain(shard, base, blocks, entry.read_ints_by_name("position")))
     if not chains:
-        raise fields.malformed("lists no shards, but a checkpoint needs at least one")
+        raise fields.corruption_error("lists no shards, but a checkpoint needs at least one")
     return tuple(chains)
 
 
-def _runs(cursors: tuple[Cursor, ...]) -> list[list[int]]:
+def _encode_runs(cursors: tuple[Cursor, ...]) -> list[list[int]]:
     """Run-length encode consecutive model versions as [first version, fencing token, count] lists."""
     runs: list[list[int]] = []
     for epoch, generation in cursors:
@@ -322,12 +329,12 @@ def _runs(cursors: tuple[Cursor, ...]) -> list[list[int]]:
     return runs
 
 
-def _read_runs(fields: Fields) -> tuple[Cursor, ...]:
+def _read_runs(fields: FieldReader) -> tuple[Cursor, ...]:
     cursors: list[Cursor] = []
-    for run in fields.entries("run of blocks", 3):
-        epoch, generation, count = run.integer(), run.signed(), run.integer(1, _MOST_BLOCKS)
+    for run in fields.read_entries("run of blocks", 3):
+        epoch, generation, count = run.read_int(), run.read_signed(), run.read_int(1, _MOST_BLOCKS)
         if len(cursors) + count > _MOST_BLOCKS:
-            raise run.malformed(
+            raise run.corruption_error(
                 f"gives one shard more than the limit of {_MOST_BLOCKS:,} incremental files"
             )
         # This builds each Cursor(epoch, generation) without a Python call per cursor.
@@ -336,12 +343,12 @@ def _read_runs(fields: Fields) -> tuple[Cursor, ...]:
     return tuple(cursors)
 
 
-def _read_ranges(entry: Fields) -> tuple[tuple[int, int], ...]:
+def _read_ranges(entry: FieldReader) -> tuple[tuple[int, int], ...]:
     ranges = []
-    for pair in entry.entries("range", 2):
-        begin, end = pair.integer(), pair.integer()
+    for pair in entry.read_entries("range", 2):
+        begin, end = pair.read_int(), pair.read_int()
         if begin >= end:
-            raise pair.malformed(
+            raise pair.corruption_error(
                 f"[{begin}, {end}) is empty, but a range of stream offsets must end after it begins"
             )
         ranges.append((begin, end))
@@ -349,16 +356,16 @@ def _read_ranges(entry: Fields) -> tuple[tuple[int, int], ...]:
 
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
-    fields = [snapshot.name, snapshot.created_us, manifest_fields(snapshot.manifest)]
-    return seal_record(FileKind.SNAPSHOT, fields)
+    fields = [snapshot.name, snapshot.created_us, manifest_to_fields(snapshot.manifest)]
+    return encode_record(FileKind.SNAPSHOT, fields)
 
 
 def decode_snapshot(data: bytes, name: str) -> Snapshot:
     """Parse the snapshot file `name`, raising the same errors as decode_manifest()."""
-    fields = Fields(name, open_record(FileKind.SNAPSHOT, data, name), "snapshot", 3)
-    found = fields.text()
-    if found != snapshot_of(name):
+    fields = FieldReader(name, decode_record(FileKind.SNAPSHOT, data, name), "snapshot", 3)
+    found = fields.read_str()
+    if found != parse_snapshot(name):
         raise CorruptFileError(
             name, f"the file does not match its name: it holds snapshot {found!r}"
         )
-    return Snapshot(found, fields.time_us(), read_manifest(fields.take(), name))
+    return Snapshot(found, fields.read_time_us(), manifest_from_fields(fields.read_field(), name))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.description import DenseDescription, TableDescription
 
 
-def migrated(name: str, table: TableDescription) -> TableDescription:
+def migrate_table(name: str, table: TableDescription) -> TableDescription:
     """Return the description that a stored table has after its migration, if it needs one."""
     if (counters := WindowedCounters.from_stored(table.optimizer)) is not None:
         return replace(table, width=counters.width, optimizer=counters.stored_as)
@@ -30,7 +30,7 @@ def migrated(name: str, table: TableDescription) -> TableDescription:
     return table
 
 
-def migrated_dense(name: str, variable: DenseDescription) -> DenseDescription:
+def migrate_dense_description(name: str, variable: DenseDescription) -> DenseDescription:
     """Return the description that a stored dense variable has after its migration, if it needs one."""
     if (name, variable.optimizer) != (QUANTILES, "running_mean"):
         return variable
@@ -41,7 +41,7 @@ def migrated_dense(name: str, variable: DenseDescription) -> DenseDescription:
     return replace(variable, optimizer=QuantileSketch.name, state_size=state_size)
 
 
-def padded(rows: TableDelta, width: int) -> TableDelta:
+def pad_rows(rows: TableDelta, width: int) -> TableDelta:
     """Pad rows with zeros to `width`, or return `rows` itself if they are wide enough."""
     missing = width - rows.weights.shape[1]
     if missing <= 0:

@@ -50,12 +50,12 @@ _SNAPSHOT = re.compile(rf"{SNAPSHOTS}/(.+)\.snapshot")
 _SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 
-def merged_at(at: Cursor) -> Cursor:
+def merged_cursor(at: Cursor) -> Cursor:
     """Return the ID of the merged block that ends at a version. A negated token distinguishes it in a chain."""
     return Cursor(at.epoch, -abs(at.generation))
 
 
-def version_of(at: Cursor) -> Cursor:
+def end_version(at: Cursor) -> Cursor:
     """Return the version at which a block of a chain ends, whether or not the block is merged."""
     return Cursor(at.epoch, abs(at.generation))
 
@@ -78,16 +78,16 @@ def lease_name(fencing_token: int) -> str:
     return f"{LEASES}/g{fencing_token:06d}.claim"
 
 
-def retired_name(fencing_token: int) -> str:
+def retired_offsets_name(fencing_token: int) -> str:
     return f"{RETIRED}/g{fencing_token:012d}.offsets"
 
 
-def retired_in(positions: dict[str, int]) -> list[str]:
+def retired_files(positions: dict[str, int]) -> list[str]:
     """Return the file of retired offsets that a checkpoint's offsets refer to, as a list of at most one."""
     return list(filter(_RETIRED.fullmatch, positions))
 
 
-def snapshot_file(name: str) -> str:
+def snapshot_file_name(name: str) -> str:
     """Return a snapshot's file name. Raises SpecError if the snapshot name is invalid."""
     if not is_snapshot_name(name):
         raise SpecError(
@@ -102,25 +102,25 @@ def held_snapshot(job: str, at: Cursor) -> str:
     return f"{HELD_BY}{job[:64].replace('.tmp-', '-tmp-')}_{at.epoch}"
 
 
-def fencing_token_of(name: str) -> int | None:
+def parse_fencing_token(name: str) -> int | None:
     """Parse the fencing token from a lease file's name, or return None for any other file."""
     found = _LEASE.fullmatch(name.rsplit("/", 1)[-1])
     return int(found[1]) if found else None
 
 
-def shard_of(name: str) -> int | None:
+def parse_shard_number(name: str) -> int | None:
     """Parse the shard number from the name of a shard's checkpoint file. Return None for other files."""
     found = _SHARD.fullmatch(name)
     return int(found[1]) if found else None
 
 
-def snapshot_of(name: str) -> str | None:
+def parse_snapshot(name: str) -> str | None:
     """Parse the snapshot name from a file name, or return None for any other file."""
     found = _SNAPSHOT.fullmatch(name)
     return found[1] if found and is_snapshot_name(found[1]) else None
 
 
-def cursor_of(name: str) -> Cursor | None:
+def parse_cursor(name: str) -> Cursor | None:
     """Parse the model version and fencing token from a checkpoint file's name, or return None."""
     found = _CURSOR.fullmatch(name.rsplit("/", 1)[-1])
     sign = -1 if name.endswith(".merged") else 1
@@ -130,10 +130,10 @@ def cursor_of(name: str) -> Cursor | None:
 def is_store_file(name: str) -> bool:
     """Return whether a file name belongs to the store's layout."""
     at, shard, fencing_token, snapshot = (
-        cursor_of(name),
-        shard_of(name),
-        fencing_token_of(name),
-        snapshot_of(name),
+        parse_cursor(name),
+        parse_shard_number(name),
+        parse_fencing_token(name),
+        parse_snapshot(name),
     )
     expected = {IDENTITY, DEFINITION, LOCK, SERVING, GUARD, ADDRESSES}
     if at is not None:
@@ -143,7 +143,7 @@ def is_store_file(name: str) -> bool:
     if fencing_token is not None:
         expected.add(lease_name(fencing_token))
     if snapshot is not None:
-        expected.add(snapshot_file(snapshot))
+        expected.add(snapshot_file_name(snapshot))
     return name in expected or name.startswith((f"{WAITING}/", f"{RETIRED}/"))
 
 

@@ -7,7 +7,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoStoreError, SpecError
-from trilith.base.redaction import ALMOST_A_URL, is_almost_a_url, printable_url
+from trilith.base.redaction import ALMOST_A_URL, is_malformed_credential_url, redact_url
 from trilith.ps.store.local import LocalLocation
 from trilith.ps.store.location import DEADLINE_S
 
@@ -29,11 +29,11 @@ def open_location(url: str, *, deadline_s: float = DEADLINE_S) -> Location:
     """
     scheme = _SCHEME.match(url)
     is_local = scheme is None or scheme[1] in {"file", "local"}
-    if is_almost_a_url(url):
-        raise SpecError(f"store {printable_url(url)} {ALMOST_A_URL}")
+    if is_malformed_credential_url(url):
+        raise SpecError(f"store {redact_url(url)} {ALMOST_A_URL}")
     if _CHAIN.match(url) or ("::" in url and not is_local):
         raise SpecError(
-            f"store {printable_url(url)} is a chain of URLs, which is not supported; use the URL of one "
+            f"store {redact_url(url)} is a chain of URLs, which is not supported; use the URL of one "
             "folder"
         )
     if is_local:
@@ -44,23 +44,23 @@ def open_location(url: str, *, deadline_s: float = DEADLINE_S) -> Location:
     return RemoteLocation(url, deadline_s=deadline_s)
 
 
-class StoreOnDemand:
+class LazyStore:
     """A thread-safe callable that opens a checkpoint store on first use.
 
     `open_store` is None if the job has no store. `whose` names the calling process in error messages.
     """
 
     def __init__(self, open_store: Callable[[], Location] | None, whose: str) -> None:
-        self._open = open_store
+        self._open_store = open_store
         self._whose = whose
-        self._opening = threading.Lock()
+        self._open_lock = threading.Lock()
         self._location: Location | None = None
 
     def __call__(self) -> Location:
         """Return the store's location. Raises NoStoreError, or the error from opening it."""
-        with self._opening:
-            if self._open is None:
+        with self._open_lock:
+            if self._open_store is None:
                 raise NoStoreError(f"the request to {self._whose}")
             if self._location is None:
-                self._location = self._open()
+                self._location = self._open_store()
             return self._location

@@ -23,7 +23,14 @@ from trilith.ps.store.base_format import section_ends
 from trilith.ps.store.base_writer import BaseWriter
 from trilith.ps.store.description import row_bytes
 from trilith.ps.store.reset_filter import NO_RESET, ResetFilter
-from trilith.ps.store.rows import BUCKETS, BucketRange, buckets_of, first_rows, no_rows, pick
+from trilith.ps.store.rows import (
+    BUCKETS,
+    BucketRange,
+    empty_delta,
+    first_rows,
+    row_buckets,
+    select_rows,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -43,24 +50,24 @@ class Overlay:
 
     def __init__(self, changes: ChangeSet) -> None:
         self._changes = changes
-        self._order, self._starts = changes.by_bucket()
-        self._new = no_rows(changes.width, changes.state_width)
+        self._order, self._starts = changes.group_by_bucket()
+        self._new = empty_delta(changes.width, changes.state_width)
         self._matched = np.empty((2, 1), dtype=np.int64)
         self._index = new_index(_SLOTS_PER_ENTRY)
 
-    def changed(self, buckets: BucketRange) -> int:
+    def count_changed(self, buckets: BucketRange) -> int:
         """Return the number of changed feature IDs in a bucket range."""
         return int(self._starts[buckets.end] - self._starts[buckets.first])
 
-    def onto(self, rows: TableDelta, buckets: BucketRange) -> tuple[TableDelta, TableDelta]:
+    def apply_to(self, rows: TableDelta, buckets: BucketRange) -> tuple[TableDelta, TableDelta]:
         """Apply the changes in these hash buckets to a base snapshot's rows, modifying `rows` in place.
 
         Returns the rows that remain, and the new rows to append, which the next call overwrites.
         """
-        n = self.changed(buckets)
+        n = self.count_changed(buckets)
         if n > self._new.fids.size:
             size = max(n, 2 * self._new.fids.size)
-            self._new = no_rows(self._changes.width, self._changes.state_width, size)
+            self._new = empty_delta(self._changes.width, self._changes.state_width, size)
         c = self._changes
         if n > self._matched.shape[1]:
             self._matched = np.empty((2, n), dtype=np.int64)
@@ -78,12 +85,14 @@ class Overlay:
             c.width,
             c.state_width,
         )
-        kept = merge.overlay(index, self._matched[0], self._matched[1], *entries, *_flat(rows))
-        appended = merge.gather_new(*entries, *_flat(self._new))
+        kept = merge.overlay_changes(
+            index, self._matched[0], self._matched[1], *entries, *_flat_arrays(rows)
+        )
+        appended = merge.gather_new_rows(*entries, *_flat_arrays(self._new))
         return first_rows(rows, int(kept)), first_rows(self._new, int(appended))
 
 
-def _flat(rows: TableDelta) -> tuple[U64, U32, F32, F32]:
+def _flat_arrays(rows: TableDelta) -> tuple[U64, U32, F32, F32]:
     return rows.fids, rows.last_seen_s, rows.weights.reshape(-1), rows.state.reshape(-1)
 
 
@@ -141,18 +150,18 @@ def rebase(
     Raises the errors of ChainReader, or ShapeError if a table changed shape. No file appears after an error.
     """
     at_once = sum(source.chain.block_bytes() for source in sources) <= memory_bytes
-    shapes = _survey(sources, reset_filter, keep_rows=at_once)
-    pieces = list(_plan(sources, shapes))
+    shapes = _scan_blocks(sources, reset_filter, keep_rows=at_once)
+    pieces = list(_plan_sections(sources, shapes))
     with BaseWriter(location, shard, at) as writer:
         written = ""
-        for window in [pieces] if at_once else _windows(pieces, shapes, memory_bytes):
+        for window in [pieces] if at_once else _memory_groups(pieces, shapes, memory_bytes):
             if not at_once:
-                _gather(sources, shapes, window, reset_filter)
+                _load_changed_rows(sources, shapes, window, reset_filter)
             for (table, number), group in groupby(window, lambda p: (p.table, p.source)):
                 if table != written:
                     writer.begin_table(table, *shapes[table])
                     written = table
-                _write(
+                _write_sections(
                     writer,
                     sources[number],
                     table,
@@ -164,7 +173,7 @@ def rebase(
         return writer.finish(header(sources))
 
 
-def _survey(
+def _scan_blocks(
     sources: Sequence[RebaseSource], reset_filter: ResetFilter, *, keep_rows: bool
 ) -> Shapes:
     """Read every block once to collect headers, table shapes, changed feature IDs and, optionally, rows."""
@@ -175,11 +184,13 @@ def _survey(
         for name, table in {} if base is None else base.tables.items():
             if name not in reset_filter:
                 _record_shape(
-                    shapes, name, reset_filter.shape(name, table.width, table.state_width)
+                    shapes,
+                    name,
+                    reset_filter.converted_widths(name, table.width, table.state_width),
                 )
-        for block, pieces in source.chain.pieces():
+        for block, pieces in source.chain.iter_pieces():
             source.header = fold_onto_base(source.header, block)
-            for name, rows in reset_filter.pieces(pieces):
+            for name, rows in reset_filter.filter_pieces(pieces):
                 shape = (rows.weights.shape[1], rows.state.shape[1])
                 _record_shape(shapes, name, shape)
                 if name not in source.changes:
@@ -188,7 +199,7 @@ def _survey(
                     source.changes[name] = ChangeSet(
                         width, state_width, source.first_bucket, source.end_bucket, expected
                     )
-                source.changes[name].absorb(rows)
+                source.changes[name].merge_newer(rows)
     return dict(sorted(shapes.items()))
 
 
@@ -202,14 +213,14 @@ def _record_shape(shapes: Shapes, table: str, shape: tuple[int, int]) -> None:
         )
 
 
-def _plan(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[_Piece]:
+def _plan_sections(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[_Piece]:
     """Yield the sections of the new snapshot, ordered by table name and then by hash bucket."""
     for table, shape in shapes.items():
         for number, source in enumerate(sources):
             base = source.chain.base
             changed = np.zeros(BUCKETS + 1, dtype=np.int64)
             if table in source.changes:
-                changed = source.changes[table].by_bucket()[1]
+                changed = source.changes[table].group_by_bucket()[1]
             old = [(0, BUCKETS, 0)]
             if base is not None and table in base.tables:
                 old = [(s.first_bucket, s.end_bucket, s.rows) for s in base.tables[table].sections]
@@ -228,7 +239,9 @@ def _plan(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[_Piece]:
                     yield _Piece(table, number, old_first, is_whole, begin, piece_end, fids)
 
 
-def _windows(pieces: list[_Piece], shapes: Shapes, memory_bytes: int) -> Iterator[list[_Piece]]:
+def _memory_groups(
+    pieces: list[_Piece], shapes: Shapes, memory_bytes: int
+) -> Iterator[list[_Piece]]:
     """Split the snapshot's sections into consecutive groups whose changed rows fit in memory_bytes."""
     window: list[_Piece] = []
     used = 0
@@ -243,7 +256,7 @@ def _windows(pieces: list[_Piece], shapes: Shapes, memory_bytes: int) -> Iterato
         yield window
 
 
-def _gather(
+def _load_changed_rows(
     sources: Sequence[RebaseSource], shapes: Shapes, window: list[_Piece], reset_filter: ResetFilter
 ) -> None:
     """Load from the update files the changed rows for the snapshot sections in `window`."""
@@ -258,13 +271,13 @@ def _gather(
         )
     for source in sources:
         if any(piece.changed for piece in window):
-            for _, pieces in source.chain.pieces() if source.changes else ():
-                for table, rows in reset_filter.pieces(pieces):
+            for _, pieces in source.chain.iter_pieces() if source.changes else ():
+                for table, rows in reset_filter.filter_pieces(pieces):
                     if table in source.changes:
-                        source.changes[table].absorb(rows)
+                        source.changes[table].merge_newer(rows)
 
 
-def _write(
+def _write_sections(
     writer: BaseWriter,
     source: RebaseSource,
     table: str,
@@ -283,30 +296,32 @@ def _write(
         here = None
         if loaded is not None and loaded.section.first_bucket == old_first:
             here = loaded
-        old_rows = no_rows(*shape) if here is None else reset_filter.rows(table, here.rows)
+        old_rows = empty_delta(*shape) if here is None else reset_filter.convert(table, here.rows)
         by_bucket = None
         for piece in group:
             is_same = (
-                here is not None and old_rows is here.rows and not overlay.changed(piece.buckets)
+                here is not None
+                and old_rows is here.rows
+                and not overlay.count_changed(piece.buckets)
             )
             if here is not None and is_same and piece.is_whole:
                 writer.copy_section(piece.end_bucket, here)
             elif here is None or piece.is_whole:
-                writer.write_section(piece.end_bucket, *overlay.onto(old_rows, piece.buckets))
+                writer.write_section(piece.end_bucket, *overlay.apply_to(old_rows, piece.buckets))
             else:
-                by_bucket = by_bucket or _by_bucket(old_rows)
+                by_bucket = by_bucket or _sort_by_bucket(old_rows)
                 order, starts = by_bucket
                 places = order[starts[piece.first_bucket] : starts[piece.end_bucket]]
-                part = pick(old_rows, places, places[:0])
-                writer.write_section(piece.end_bucket, *overlay.onto(part, piece.buckets))
+                part = select_rows(old_rows, places, places[:0])
+                writer.write_section(piece.end_bucket, *overlay.apply_to(part, piece.buckets))
             on_section(writer.written_bytes)
         if here is not None:
             loaded = next(old, None)
 
 
-def _by_bucket(rows: TableDelta) -> tuple[I64, I64]:
+def _sort_by_bucket(rows: TableDelta) -> tuple[I64, I64]:
     """Return the row indexes sorted by bucket, int64[n], and each bucket's start, int64[1025]."""
-    buckets = buckets_of(rows.fids)
+    buckets = row_buckets(rows.fids)
     starts = np.zeros(BUCKETS + 1, dtype=np.int64)
     np.cumsum(np.bincount(buckets, minlength=BUCKETS), out=starts[1:])
     return np.argsort(buckets, kind="stable"), starts

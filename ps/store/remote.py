@@ -22,9 +22,9 @@ from trilith.ps.store.location import (
     UNFINISHED,
     FileInfo,
     Location,
-    check_name,
-    forget,
-    is_left_behind,
+    is_orphaned_temp_file,
+    release_temporary_name,
+    split_safe_name,
 )
 
 if TYPE_CHECKING:
@@ -57,20 +57,20 @@ class RemoteLocation(Location):
         self.url = self._remote.url
 
     def read(self, name: str) -> bytes:
-        path, remote = self._path(name), self._remote
-        data = remote.call(name, "read", lambda: self._range(path, 0, _SMALL_BYTES))
+        path, remote = self._full_path(name), self._remote
+        data = remote.call(name, "read", lambda: self._read_range(path, 0, _SMALL_BYTES))
         if len(data) < _SMALL_BYTES:
             return data
         # The timeout depends on the size. Read from the start, because the file may have been replaced.
         return remote.call(name, "read", lambda: bytes(remote.fs.cat_file(path)), self.size(name))
 
     def read_range(self, name: str, offset: int, size: int) -> bytes:
-        path = self._path(name)
-        return self._remote.call(name, "read", lambda: self._range(path, offset, size), size)
+        path = self._full_path(name)
+        return self._remote.call(name, "read", lambda: self._read_range(path, offset, size), size)
 
     def size(self, name: str) -> int:
-        path = self._path(name)
-        return self._remote.call(name, "read", lambda: self._size(path))
+        path = self._full_path(name)
+        return self._remote.call(name, "read", lambda: self._file_size(path))
 
     def sizes(self, names: Collection[str]) -> dict[str, int]:
         listed: dict[str, int] = {}
@@ -80,14 +80,14 @@ class RemoteLocation(Location):
                 listed |= {info.name: info.size for info in self.list_after(folder, first)}
         return {name: listed[name] if name in listed else self.size(name) for name in names}
 
-    def _size(self, path: str) -> int:
+    def _file_size(self, path: str) -> int:
         self._remote.fs.invalidate_cache(path)
         info = self._remote.fs.info(path)
         if info["type"] != "file":
             raise FileNotFoundError(path)
         return int(info["size"])
 
-    def _range(self, path: str, offset: int, size: int) -> bytes:
+    def _read_range(self, path: str, offset: int, size: int) -> bytes:
         """Read a range, and request the file's size only if the store rejects the range."""
         fs = self._remote.fs
         fs.invalidate_cache(path)
@@ -100,31 +100,31 @@ class RemoteLocation(Location):
         except Exception as error:
             if self._remote.is_s3 and http_status(error) != _RANGE_NOT_SATISFIABLE:
                 raise
-        end = min(offset + size, self._size(path))
+        end = min(offset + size, self._file_size(path))
         return bytes(fs.cat_file(path, start=offset, end=end)) if end > offset else b""
 
     def create(self, name: str, data: bytes) -> bool:
-        path, remote = self._path(name), self._remote
+        path, remote = self._full_path(name), self._remote
         if not remote.in_memory:
             return self._creation.create(name, path, data)
 
-        def put() -> bool:
+        def put_if_absent() -> bool:
             with _MEMORY_LOCK:
                 if remote.exists(path):
                     return False
                 remote.put(path, data)
                 return True
 
-        return remote.call(name, "written", put)
+        return remote.call(name, "written", put_if_absent)
 
     @contextmanager
     def writer(self, name: str) -> Iterator[FileWriter]:
-        out = _Upload(self._remote, name, self._path(name))
+        out = _Upload(self._remote, name, self._full_path(name))
         try:
             yield out
             out.finish()
         except BaseException:
-            out.abandon()
+            out.abort()
             raise
 
     def is_within(self, other: Location) -> bool:
@@ -136,7 +136,7 @@ class RemoteLocation(Location):
         return is_same and f"{own.root}/".startswith(f"{its.root}/")
 
     def list(self, folder: str = "") -> Listing:
-        return [info for info in self._walk(folder) if UNFINISHED not in info.name]
+        return [info for info in self._list_files(folder) if UNFINISHED not in info.name]
 
     def list_after(self, folder: str, name: str) -> Listing:
         remote = self._remote
@@ -146,11 +146,11 @@ class RemoteLocation(Location):
             return super().list_after(folder, name)
         query = {
             "Bucket": bucket,
-            "Prefix": self._path(folder).removeprefix(f"{bucket}/") + "/",
+            "Prefix": self._full_path(folder).removeprefix(f"{bucket}/") + "/",
             "StartAfter": prefix + name,
         }
 
-        def find() -> Listing:
+        def list_pages() -> Listing:
             found: Listing = []
             while True:
                 try:
@@ -163,18 +163,18 @@ class RemoteLocation(Location):
                     return found
                 query["ContinuationToken"] = page["NextContinuationToken"]
 
-        listed = sorted(remote.call(folder, "listed", find), key=lambda info: info.name)
+        listed = sorted(remote.call(folder, "listed", list_pages), key=lambda info: info.name)
         return [info for info in listed if info.name > name and UNFINISHED not in info.name]
 
     def list_unfinished(self) -> Listing:
         if self._remote.has_atomic_put:
             return []
-        return [info for info in self._walk("") if is_left_behind(info.name)]
+        return [info for info in self._list_files("") if is_orphaned_temp_file(info.name)]
 
     def delete(self, names: Iterable[str]) -> None:
-        paths = {name: self._path(name) for name in names}
+        paths = {name: self._full_path(name) for name in names}
 
-        def delete(name: str) -> None:
+        def delete_file(name: str) -> None:
             def remove() -> None:
                 try:
                     self._remote.fs.rm_file(paths[name])
@@ -185,13 +185,13 @@ class RemoteLocation(Location):
 
         if len(paths) < 2 or self._remote.in_memory:
             for name in paths:
-                delete(name)
+                delete_file(name)
             return
         with ThreadPoolExecutor(_DELETERS, thread_name_prefix="delete") as deleters:
-            for _ in deleters.map(delete, paths):
+            for _ in deleters.map(delete_file, paths):
                 pass
 
-    def why_empty(self) -> str:
+    def empty_reason(self) -> str:
         remote = self._remote
         if remote.in_memory:
             return "this process's in-memory store is empty, and another process's cannot be read"
@@ -206,13 +206,13 @@ class RemoteLocation(Location):
             return f"bucket {bucket} has no files at this path that these credentials can list"
         return f"bucket {bucket} does not exist or is not visible with these credentials"
 
-    def _path(self, name: str) -> str:
-        return "/".join([self._remote.root, *check_name(name)])
+    def _full_path(self, name: str) -> str:
+        return "/".join([self._remote.root, *split_safe_name(name)])
 
-    def _walk(self, folder: str) -> Listing:
-        start, fs = self._path(folder) if folder else self._remote.root, self._remote.fs
+    def _list_files(self, folder: str) -> Listing:
+        start, fs = self._full_path(folder) if folder else self._remote.root, self._remote.fs
 
-        def find() -> dict[str, dict[str, Any]]:
+        def find_files() -> dict[str, dict[str, Any]]:
             fs.invalidate_cache(start)
             try:
                 found: dict[str, dict[str, Any]] = fs.find(start, detail=True)
@@ -222,7 +222,7 @@ class RemoteLocation(Location):
 
         prefix = self._remote.root + "/"
         found = []
-        for path, info in self._remote.call(folder or ".", "listed", find).items():
+        for path, info in self._remote.call(folder or ".", "listed", find_files).items():
             if info["type"] == "file" and path.startswith(prefix):
                 name = path.removeprefix(prefix)
                 found.append(FileInfo(name, int(info["size"] or 0)))
@@ -237,17 +237,17 @@ class _Upload:
         self._name = name
         self._path = path
         self._pieces: list[bytes] = []
-        self._gathered = 0
+        self._buffered_bytes = 0
         self._file: Any = None
         # The temporary name, if the store cannot write a file atomically.
-        self._beside: str | None = None
+        self._temporary_name: str | None = None
 
     def write(self, data: Buffer) -> None:
         self._pieces.append(bytes(data))
-        self._gathered += len(self._pieces[-1])
+        self._buffered_bytes += len(self._pieces[-1])
         # A memory:// store needs no parts.
-        if self._gathered >= _PART_BYTES and not self._remote.in_memory:
-            self._send()
+        if self._buffered_bytes >= _PART_BYTES and not self._remote.in_memory:
+            self._upload_buffered()
 
     def finish(self) -> None:
         remote, path = self._remote, self._path
@@ -255,36 +255,36 @@ class _Upload:
             data = b"".join(self._pieces)
             remote.call(self._name, "written", lambda: remote.put(path, data), len(data))
             return
-        self._send()
+        self._upload_buffered()
 
         def commit() -> None:
             self._file.close()
-            if self._beside is None:
+            if self._temporary_name is None:
                 self._file.commit()
             else:
-                remote.fs.mv(self._beside, path)
+                remote.fs.mv(self._temporary_name, path)
 
         remote.call(self._name, "written", commit, _PART_BYTES)
-        forget(self._beside or "")
+        release_temporary_name(self._temporary_name or "")
 
-    def abandon(self) -> None:
+    def abort(self) -> None:
         """Discard the upload, ignoring errors so that they do not hide the original one."""
         if self._file is None:
             return
 
         def discard() -> None:
-            if self._beside is None:
+            if self._temporary_name is None:
                 self._discard()
             else:
                 self._file.close()
-                self._remote.fs.rm_file(self._beside)
+                self._remote.fs.rm_file(self._temporary_name)
 
         try:
             self._remote.call(self._name, "discarded", discard)
         except (StoreUnavailableError, FileMissingError):
             return
         finally:
-            forget(self._beside or "")
+            release_temporary_name(self._temporary_name or "")
 
     def _discard(self) -> None:
         file, self._file = self._file, None
@@ -292,17 +292,17 @@ class _Upload:
         file.closed = True
         file.discard()
 
-    def _send(self) -> None:
+    def _upload_buffered(self) -> None:
         remote, path = self._remote, self._path
-        data, self._pieces, self._gathered = b"".join(self._pieces), [], 0
+        data, self._pieces, self._buffered_bytes = b"".join(self._pieces), [], 0
 
-        def send() -> None:
+        def upload_part() -> None:
             is_first = self._file is None
             if is_first and remote.has_atomic_put:
                 self._file = remote.fs.open(path, "wb", block_size=_PART_BYTES, autocommit=False)
             elif is_first:
-                self._beside = remote.beside(path)
-                self._file = remote.fs.open(self._beside, "wb", block_size=_PART_BYTES)
+                self._temporary_name = remote.temporary_path(path)
+                self._file = remote.fs.open(self._temporary_name, "wb", block_size=_PART_BYTES)
             try:
                 self._file.write(data)
             except BaseException:
@@ -311,4 +311,4 @@ class _Upload:
                     self._discard()
                 raise
 
-        remote.call(self._name, "written", send, len(data))
+        remote.call(self._name, "written", upload_part, len(data))

@@ -12,12 +12,16 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.dense.slices import join_deltas, name_of, split_deltas
-from trilith.ps.state.names import name_tables_in
-from trilith.ps.store.compatibility import names_dropped, regressions_dropped, rows_reset
+from trilith.ps.dense.slices import join_deltas, split_deltas, variable_name
+from trilith.ps.state.names import filter_name_tables
+from trilith.ps.store.compatibility import (
+    dropped_name_slots,
+    dropped_regressions,
+    expand_reset_names,
+)
 from trilith.ps.store.dense_fit import DenseFit, PartNames
-from trilith.ps.store.migration import migrated, padded
-from trilith.ps.store.rows import pick
+from trilith.ps.store.migration import migrate_table, pad_rows
+from trilith.ps.store.rows import select_rows
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -46,7 +50,7 @@ class ResetFilter:
 
         sliced: The dense variables that the job splits across shards, by default the same as in the
             checkpoint.
-        reslices: Whether dense weights move between shards. If so, use headers() to get the dense variables.
+        reslices: Whether dense weights move between shards. If so, use convert_headers() to get the dense variables.
         widths: The new width of each migrated table.
         """
         self._names = frozenset(names)
@@ -67,16 +71,16 @@ class ResetFilter:
     @property
     def changes_anything(self) -> bool:
         """Whether this filter drops or converts anything when a checkpoint is loaded."""
-        is_fitted = self._fit is not None and bool(self._fit.changed)
+        is_fitted = self._fit is not None and bool(self._fit.changed_variables)
         return bool(self._names or self._widths) or is_fitted or self.reslices
 
-    def shape(self, table: str, width: int, state_width: int) -> tuple[int, int]:
+    def converted_widths(self, table: str, width: int, state_width: int) -> tuple[int, int]:
         """Return the number of weights and of optimizer state values in a table's rows after conversion."""
         return self._widths.get(table, width), state_width
 
-    def rows(self, table: str, rows: TableDelta) -> TableDelta:
+    def convert(self, table: str, rows: TableDelta) -> TableDelta:
         """Migrate a table's rows and drop its reset slots. Return `rows` itself if nothing changes."""
-        rows = padded(rows, self._widths.get(table, 0))
+        rows = pad_rows(rows, self._widths.get(table, 0))
         slots = self._slots.get(table)
         if slots is None:
             return rows
@@ -84,50 +88,54 @@ class ResetFilter:
             ~np.isin(fids >> _SLOT_SHIFT, np.array(slots, dtype=np.uint64))
             for fids in (rows.fids, rows.removed)
         )
-        return rows if kept.all() and removed.all() else pick(rows, kept, removed)
+        return rows if kept.all() and removed.all() else select_rows(rows, kept, removed)
 
-    def pieces(self, pieces: Iterable[tuple[str, TableDelta]]) -> Iterable[tuple[str, TableDelta]]:
+    def filter_pieces(
+        self, pieces: Iterable[tuple[str, TableDelta]]
+    ) -> Iterable[tuple[str, TableDelta]]:
         """Convert (table, rows) pairs, and drop those of reset tables."""
-        return ((name, self.rows(name, rows)) for name, rows in pieces if name not in self)
+        return ((name, self.convert(name, rows)) for name, rows in pieces if name not in self)
 
-    def block(self, block: Block) -> Block:
+    def filter_block(self, block: Block) -> Block:
         """Return checkpoint data without the tables, features and dense variables that are being reset."""
         if not self.changes_anything:
             return block
         return replace(
             block,
-            tables=dict(self.pieces(block.tables.items())),
+            tables=dict(self.filter_pieces(block.tables.items())),
             dense={
                 n: value if self._fit is None else self._fit(n, value)
                 for n, value in block.dense.items()
-                if name_of(n) not in self
+                if variable_name(n) not in self
             },
             filters={n: lines for n, lines in block.filters.items() if n not in self},
             counters={n: counter for n, counter in block.counters.items() if n not in self},
         )
 
-    def headers(self, stored: Sequence[Block], manifest: Manifest, shards: int) -> list[Block]:
+    def convert_headers(
+        self, stored: Sequence[Block], manifest: Manifest, shards: int
+    ) -> list[Block]:
         """Convert the per-shard headers of a checkpoint, splitting large dense variables `shards` ways.
 
         The first returned header holds all dense variables and slices.
         """
         if not stored:
             return []
-        sliced = _sliced_in(manifest.description) if self._sliced is None else self._sliced
+        sliced = _sliced_variables(manifest.description) if self._sliced is None else self._sliced
         whole = join_deltas(
             {key: delta for header in stored for key, delta in header.dense.items()}
         )
-        first = self.block(replace(stored[0], dense=whole))
+        first = self.filter_block(replace(stored[0], dense=whole))
         return [
             replace(first, dense=split_deltas(first.dense, sliced, shards)),
-            *(self.block(replace(header, dense={})) for header in stored[1:]),
+            *(self.filter_block(replace(header, dense={})) for header in stored[1:]),
         ]
 
 
 NO_RESET = ResetFilter()
 
 
-def filter_for(
+def build_reset_filter(
     manifest: Manifest, specs: Sequence[ShardSpec], reset: Collection[str] = ()
 ) -> ResetFilter:
     """Build the filter that converts a checkpoint for these shards of a job.
@@ -136,37 +144,37 @@ def filter_for(
     """
     stored = manifest.description
     if not specs:
-        return ResetFilter(rows_reset(stored, reset))
+        return ResetFilter(expand_reset_names(stored, reset))
     names = PartNames(stored.features, specs[0].features, reset)
-    dropped = rows_reset(stored, reset)
+    dropped = expand_reset_names(stored, reset)
     kept = {
         policy.slot
         for table in specs[0].tables
-        if name_tables_in([table.name])
+        if filter_name_tables([table.name])
         for policy in table.slots
     }
-    dropped |= names_dropped(stored, dropped, kept)
+    dropped |= dropped_name_slots(stored, dropped, kept)
     if not kept:
-        dropped |= {*name_tables_in(stored.tables)}
-    dropped |= regressions_dropped(stored, {d.name: d.parts for spec in specs for d in spec.dense})
+        dropped |= {*filter_name_tables(stored.tables)}
+    dropped |= dropped_regressions(stored, {d.name: d.parts for spec in specs for d in spec.dense})
     fit = DenseFit(stored, specs, names)
-    before = _sliced_in(stored)
+    before = _sliced_variables(stored)
     now = {variable.name for spec in specs for variable in spec.dense if variable.held is not None}
-    moved = ((before ^ now) | (before & fit.changed)) & (stored.dense.keys() - dropped)
+    moved = ((before ^ now) | (before & fit.changed_variables)) & (stored.dense.keys() - dropped)
     reslices = len(manifest.shards) > 1 and bool(moved)
     widths = {
         name: new.width
         for name, table in stored.tables.items()
-        if (new := migrated(name, table)).width != table.width
+        if (new := migrate_table(name, table)).width != table.width
     }
     return ResetFilter(dropped, fit, sliced=now, reslices=reslices, widths=widths)
 
 
-def _sliced_in(description: ModelDescription) -> set[str]:
+def _sliced_variables(description: ModelDescription) -> set[str]:
     return {name for name, variable in description.dense.items() if variable.sliced}
 
 
-def resettable(description: ModelDescription) -> set[str]:
+def resettable_names(description: ModelDescription) -> set[str]:
     """Return the names of all of a model's features, tables, slots and dense variables."""
     slots = {f"{name}.{slot}" for name, table in description.tables.items() for slot in table.slots}
     features = {feature.name for feature in description.features or ()}

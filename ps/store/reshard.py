@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, NamedTuple
 from trilith.base.errors import SpecError
 from trilith.ps.shard.buckets import dense_owner, even_shard_map
 from trilith.ps.store.checkpoint_reader import ChainReader
-from trilith.ps.store.combined_header import combined_header
+from trilith.ps.store.combined_header import combine_shard_headers
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.rebase import RebaseSource, rebase
 from trilith.ps.store.reset_filter import NO_RESET
 from trilith.ps.store.rows import BucketRange, bucket_ranges
-from trilith.ps.store.tasks import StoreTask, run_in_place
+from trilith.ps.store.tasks import StoreTask, run_tasks_serially
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -36,7 +36,7 @@ def reshard_bases(
     reset_filter: ResetFilter = NO_RESET,
     source: Location | None = None,
     on_progress: Callable[[int, int], None] | None = None,
-    run_tasks: RunTasks = run_in_place,
+    run_tasks: RunTasks = run_tasks_serially,
 ) -> tuple[tuple[ShardChain, ...], int]:
     """Reshard a checkpoint: write a full snapshot of each new shard. Return their file lists and total size.
 
@@ -52,23 +52,23 @@ def reshard_bases(
         manifest.check_aligned()
     known = {manifest.at.generation: manifest.model}
     reads = [
-        StoreTask("reading", chain.shard, partial(_survey, chain, known, source))
+        StoreTask("reading", chain.shard, partial(_read_shard_summary, chain, known, source))
         for chain in manifest.shards
     ]
     surveys = run_tasks(location, reads)
     # If two shards disagree about the model of a generation, the task that reads the later one raises.
     models = dict(pair for survey in reversed(surveys) for pair in survey.models.items())
-    headers = reset_filter.headers([survey.header for survey in surveys], manifest, shards)
+    headers = reset_filter.convert_headers([survey.header for survey in surveys], manifest, shards)
     if shards == len(manifest.shards):
         places = [chain.positions for chain in manifest.shards]
     else:
         places = [manifest.positions] * shards
     writes = []
     for shard, positions in enumerate(places):
-        shared = _shared_buckets(shard, shards, len(headers))
+        shared = _inherited_buckets(shard, shards, len(headers))
         header = _new_header(headers, shared, shard, shards, at, positions)
         parts = [(manifest.shards[number], buckets) for number, buckets in shared.items()]
-        write = partial(_write, parts, header, models, memory_bytes, reset_filter, source)
+        write = partial(_write_new_base, parts, header, models, memory_bytes, reset_filter, source)
         writes.append(StoreTask("writing", shard, write))
     about_bytes = sum(survey.size_bytes for survey in surveys)
 
@@ -81,7 +81,7 @@ def reshard_bases(
     return tuple(made), sum(sizes)
 
 
-class _Survey(NamedTuple):
+class _ShardSummary(NamedTuple):
     """The header, file size and model fingerprints of one shard, as read before resharding."""
 
     header: Block
@@ -89,29 +89,29 @@ class _Survey(NamedTuple):
     models: dict[int, str]
 
 
-def _survey(
+def _read_shard_summary(
     chain: ShardChain,
     known: Mapping[int, str],
     source: Location | None,
     location: Location,
     _: OnWritten,
-) -> _Survey:
+) -> _ShardSummary:
     """Read the header of a shard before resharding, which requires reading all its incremental files."""
     models = dict(known)
     reader = ChainReader(source or location, chain, models)
     header = reader.header()
     if header is None:
         raise SpecError("a shard of this checkpoint has no saved data; use a later checkpoint")
-    return _Survey(header, reader.size_bytes(), models)
+    return _ShardSummary(header, reader.size_bytes(), models)
 
 
-def _shared_buckets(shard: int, shards: int, old_shards: int) -> dict[int, BucketRange]:
+def _inherited_buckets(shard: int, shards: int, old_shards: int) -> dict[int, BucketRange]:
     """Return the hash buckets that a new shard takes over from each old shard when resharding."""
     own = bucket_ranges(shards)[shard]
     return {
         number: BucketRange(max(own.first, old.first), min(own.end, old.end))
         for number, old in enumerate(bucket_ranges(old_shards))
-        if old.touches(own)
+        if old.overlaps(own)
     }
 
 
@@ -124,7 +124,7 @@ def _new_header(
     positions: Positions,
 ) -> Block:
     shard_map = even_shard_map(shards)
-    return combined_header(
+    return combine_shard_headers(
         headers,
         shard,
         at,
@@ -134,7 +134,7 @@ def _new_header(
     )
 
 
-def _write(
+def _write_new_base(
     parts: Sequence[tuple[ShardChain, BucketRange]],
     header: Block,
     models: dict[int, str],

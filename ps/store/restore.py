@@ -10,10 +10,10 @@ from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileE
 from trilith.ps.block.header import fold_onto_base
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.checkpoint_reader import ChainReader
-from trilith.ps.store.combined_header import combined_header
-from trilith.ps.store.inventory import names_of
-from trilith.ps.store.reset_filter import filter_for
-from trilith.ps.store.rows import BucketRange, bucket_ranges, in_buckets
+from trilith.ps.store.combined_header import combine_shard_headers
+from trilith.ps.store.inventory import manifest_file_names
+from trilith.ps.store.reset_filter import build_reset_filter
+from trilith.ps.store.rows import BucketRange, bucket_ranges, rows_in_buckets
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -54,11 +54,13 @@ def restore_shards(
     ShapeError, UnknownTableError or TableFullError if the specs do not fit.
     """
     damaged = set() if damaged is None else damaged
-    reset_filter = filter_for(manifest, specs, reset)
+    reset_filter = build_reset_filter(manifest, specs, reset)
     count = len(specs) if shards is None else shards
-    empty = [Shard(spec) if row_filter is None else _Filtered(spec, row_filter) for spec in specs]
+    empty = [
+        Shard(spec) if row_filter is None else _FilteredShard(spec, row_filter) for spec in specs
+    ]
     try:
-        _reject(damaged, manifest)
+        _reject_damaged_files(damaged, manifest)
         if count != len(manifest.shards):
             return _Resharding(
                 location, manifest, empty, count, reset_filter, on_progress
@@ -67,9 +69,9 @@ def restore_shards(
         models = {manifest.at.generation: manifest.model}
         readers = [ChainReader(location, chains[spec.shard], models) for spec in specs]
         progress = _Progress(readers, on_progress)
-        resliced = resliced_dense(location, manifest, reset_filter)
+        resliced = reslice_dense(location, manifest, reset_filter)
         return [
-            _restored(reader, shard, reset_filter, resliced, progress)
+            _restore_from_chain(reader, shard, reset_filter, resliced, progress)
             for reader, shard in zip(readers, empty, strict=True)
         ]
     except (CorruptFileError, FileMissingError, ForeignFileError) as error:
@@ -77,7 +79,7 @@ def restore_shards(
         raise
 
 
-def resliced_dense(
+def reslice_dense(
     location: Location, manifest: Manifest, reset_filter: ResetFilter
 ) -> Mapping[str, DenseDelta] | None:
     """Read all dense variables of a checkpoint and split them across shards as the job requires.
@@ -89,33 +91,33 @@ def resliced_dense(
     models = {manifest.at.generation: manifest.model}
     read = (ChainReader(location, chain, models).header() for chain in manifest.shards)
     stored = [header for header in read if header is not None]
-    headers = reset_filter.headers(stored, manifest, len(manifest.shards))
+    headers = reset_filter.convert_headers(stored, manifest, len(manifest.shards))
     return {key: delta for header in headers for key, delta in header.dense.items()}
 
 
-def taken_over(
+def adapt_block(
     block: Block,
     spec: ShardSpec,
     reset_filter: ResetFilter,
     resliced: Mapping[str, DenseDelta] | None,
 ) -> Block:
-    """Adapt saved shard data to the job's current model. `resliced` is the result of resliced_dense()."""
+    """Adapt saved shard data to the job's current model. `resliced` is the result of reslice_dense()."""
     if resliced is None:
-        return replace(reset_filter.block(block), model=spec.model)
+        return replace(reset_filter.filter_block(block), model=spec.model)
     own = {
         variable.key: resliced[variable.key] for variable in spec.dense if variable.key in resliced
     }
-    return replace(reset_filter.block(replace(block, dense={})), model=spec.model, dense=own)
+    return replace(reset_filter.filter_block(replace(block, dense={})), model=spec.model, dense=own)
 
 
-def _reject(damaged: set[str], manifest: Manifest) -> None:
+def _reject_damaged_files(damaged: set[str], manifest: Manifest) -> None:
     """Raise CorruptFileError if the manifest needs a file that is known to be damaged."""
-    for name in names_of(manifest):
+    for name in manifest_file_names(manifest):
         if name in damaged:
             raise CorruptFileError(name, "this file was already found to be corrupt")
 
 
-def _restored(
+def _restore_from_chain(
     chain: ChainReader,
     shard: Shard,
     reset_filter: ResetFilter,
@@ -125,23 +127,25 @@ def _restored(
     spec, base = shard.spec, chain.base
     if base is not None:
         wanted = [name for name in base.tables if name not in reset_filter]
-        rows = {name: base.tables[name].rows for name in wanted}
+        rows = {name: base.tables[name].row_count for name in wanted}
         shard.reserve(rows)
         with ThreadPoolExecutor(1, thread_name_prefix="commit-memory") as thread:
             committed = thread.submit(shard.commit_memory, rows)
             for loaded in base.sections(tables=wanted):
-                shard.load(loaded.table, reset_filter.rows(loaded.table, loaded.rows), fresh=True)
+                shard.load(
+                    loaded.table, reset_filter.convert(loaded.table, loaded.rows), fresh=True
+                )
                 progress.add(loaded.section.size_bytes)
             committed.result()
-        shard.adopt(taken_over(base.header, spec, reset_filter, resliced))
-    for head, pieces in chain.pieces(progress.add):
-        for name, piece in reset_filter.pieces(pieces):
+        shard.finish_restore(adapt_block(base.header, spec, reset_filter, resliced))
+    for head, pieces in chain.iter_pieces(progress.add):
+        for name, piece in reset_filter.filter_pieces(pieces):
             shard.load(name, piece)
-        shard.apply(taken_over(head, spec, reset_filter, resliced))
+        shard.apply(adapt_block(head, spec, reset_filter, resliced))
     return shard
 
 
-class _Filtered(Shard):
+class _FilteredShard(Shard):
     """A shard that loads only some of a checkpoint's rows."""
 
     def __init__(self, spec: ShardSpec, row_filter: RowFilter) -> None:
@@ -184,29 +188,31 @@ class _Resharding:
         self._progress = _Progress([chain for chain, _ in self._chains], on_progress)
 
     def restore(self) -> list[Shard]:
-        self._reserve()
+        self._reserve_rows()
         stored: dict[BucketRange, Block] = {}
         for chain, old in self._chains:
-            header = self._load(chain, old)
+            header = self._load_old_shard(chain, old)
             if header is not None:
                 stored[old] = header
-        headers = self._reset_filter.headers([*stored.values()], self._manifest, self._count)
+        headers = self._reset_filter.convert_headers(
+            [*stored.values()], self._manifest, self._count
+        )
         for shard, own in self._shards if headers else ():
             keys = {variable.key for variable in shard.spec.dense}
-            header = combined_header(
+            header = combine_shard_headers(
                 headers,
                 shard.spec.shard,
                 self._manifest.at,
                 self._manifest.positions,
                 owns_dense=keys.__contains__,
                 filters_of=[
-                    header for header, old in zip(headers, stored, strict=True) if old.touches(own)
+                    header for header, old in zip(headers, stored, strict=True) if old.overlaps(own)
                 ],
             )
-            shard.adopt(replace(header, model=shard.spec.model))
+            shard.finish_restore(replace(header, model=shard.spec.model))
         return [shard for shard, _ in self._shards]
 
-    def _reserve(self) -> None:
+    def _reserve_rows(self) -> None:
         """Reserve memory in each new shard for its expected share of the rows in the saved snapshots."""
         for shard, own in self._shards:
             rows: dict[str, float] = {}
@@ -216,7 +222,7 @@ class _Resharding:
                         rows[name] = rows.get(name, 0.0) + table.rows_between(*own)
             shard.reserve({name: int(n) for name, n in rows.items()})
 
-    def _load(self, chain: ChainReader, old: BucketRange) -> Block | None:
+    def _load_old_shard(self, chain: ChainReader, old: BucketRange) -> Block | None:
         """Copy the rows of one saved shard into the new shards, and return the saved shard's metadata."""
         header = None
         if chain.base is not None:
@@ -227,18 +233,18 @@ class _Resharding:
             for loaded in chain.base.sections(first, end, wanted):
                 here = BucketRange(loaded.section.first_bucket, loaded.section.end_bucket)
                 for shard, own in self._shards:
-                    if own.touches(here):
+                    if own.overlaps(here):
                         is_part = here.first < own.first or here.end > own.end
-                        rows = self._reset_filter.rows(loaded.table, loaded.rows)
-                        rows = in_buckets(rows, *own) if is_part else rows
+                        rows = self._reset_filter.convert(loaded.table, loaded.rows)
+                        rows = rows_in_buckets(rows, *own) if is_part else rows
                         shard.load(loaded.table, rows, fresh=True)
                 self._progress.add(loaded.section.size_bytes)
-        heirs = [(shard, own) for shard, own in self._shards if own.touches(old)]
-        for head, pieces in chain.pieces(self._progress.add):
+        heirs = [(shard, own) for shard, own in self._shards if own.overlaps(old)]
+        for head, pieces in chain.iter_pieces(self._progress.add):
             header = fold_onto_base(header, head)
-            for name, rows in self._reset_filter.pieces(pieces if heirs else ()):
+            for name, rows in self._reset_filter.filter_pieces(pieces if heirs else ()):
                 for shard, own in heirs:
-                    shard.load(name, in_buckets(rows, *own))
+                    shard.load(name, rows_in_buckets(rows, *own))
         return header
 
 

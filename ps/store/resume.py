@@ -13,15 +13,15 @@ from trilith.base.errors import (
     NoCheckpointError,
     SpecError,
 )
-from trilith.base.units import Routine
+from trilith.base.units import RoutineMessage
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.compatibility import differences
-from trilith.ps.store.description import describe
+from trilith.ps.store.compatibility import find_incompatibilities
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.manifest import ShardChain
-from trilith.ps.store.reset_filter import NO_RESET, filter_for, resettable
+from trilith.ps.store.reset_filter import NO_RESET, build_reset_filter, resettable_names
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.restore import restore_shards
-from trilith.ps.store.tasks import run_in_place
+from trilith.ps.store.tasks import run_tasks_serially
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -53,7 +53,7 @@ class ThrottledProgress:
         now_s = self._clock.monotonic_s()
         if now_s >= self._next_s:
             self._next_s = now_s + _REPORT_EVERY_S
-            self._notify(Routine(f"{self._what}: {min(1.0, done / max(1, total)):.0%}"))
+            self._notify(RoutineMessage(f"{self._what}: {min(1.0, done / max(1, total)):.0%}"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ class Restorer:
         catalog: CheckpointCatalog,
         notify: Callable[[str], None],
         memory_bytes: int,
-        run_tasks: RunTasks = run_in_place,
+        run_tasks: RunTasks = run_tasks_serially,
     ) -> None:
         self._location = location
         self._catalog = catalog
@@ -107,12 +107,12 @@ class Restorer:
         Raises IncompatibleModelError, NoCheckpointError, StoreUnavailableError, ForeignFileError, or
         SpecError if a name to reset is in neither the job nor the store.
         """
-        inventory = self._catalog.survey()
-        known = resettable(describe(specs))
+        inventory = self._catalog.take_inventory()
+        known = resettable_names(describe_model(specs))
         manifest = None
         if inventory.manifest_files or inventory.snapshot_files:
-            manifest = self._choose(wanted.epoch, set())
-            known |= resettable(manifest.description)
+            manifest = self._choose_checkpoint(wanted.epoch, set())
+            known |= resettable_names(manifest.description)
         elif wanted.epoch is not None:
             raise NoCheckpointError(f"store {self._location.url} has no checkpoint yet")
         for name in wanted.reset:
@@ -122,9 +122,9 @@ class Restorer:
                     f"{', '.join(sorted(known))}"
                 )
         if manifest is not None:
-            self._check(manifest, specs, wanted.reset)
+            self._check_compatible(manifest, specs, wanted.reset)
 
-    def choose(
+    def choose_checkpoint(
         self, specs: Sequence[ShardSpec], wanted: ResumeSpec, damaged: set[str], generation: int
     ) -> ResumePoint:
         """Choose the checkpoint to resume from: the requested epoch, or else the newest intact checkpoint.
@@ -137,7 +137,7 @@ class Restorer:
             model has changed. The run must then continue with a higher token.
         """
         self.check(specs, wanted)
-        inventory = self._catalog.survey()
+        inventory = self._catalog.take_inventory()
         newest = self._catalog.newest_cursor().epoch
         if not inventory.manifest_files and not inventory.snapshot_files:
             return ResumePoint(
@@ -145,14 +145,14 @@ class Restorer:
             )
         at = Cursor(newest, generation)
         while True:
-            manifest = self._choose(wanted.epoch, damaged)
-            self._check(manifest, specs, wanted.reset)
-            if self._is_as_stored(manifest, specs, wanted.reset):
+            manifest = self._choose_checkpoint(wanted.epoch, damaged)
+            self._check_compatible(manifest, specs, wanted.reset)
+            if self._needs_no_conversion(manifest, specs, wanted.reset):
                 return ResumePoint(manifest.shards, newest, manifest)
             # Use new file names for each attempt, because a task from the previous one may still be writing.
             at = Cursor(at.epoch + 1, generation)
             try:
-                rewritten = self._rewrite(manifest, specs, at, wanted.reset)
+                rewritten = self._convert_checkpoint(manifest, specs, at, wanted.reset)
             except (CorruptFileError, FileMissingError) as error:
                 self._notify(
                     f"checkpoint {manifest.at.epoch}: {error}; trying other files or an older "
@@ -180,7 +180,7 @@ class Restorer:
         damaged: set[str] = set()
         source: Manifest | None = manifest
 
-        def record(done: int, total: int) -> None:
+        def record_progress(done: int, total: int) -> None:
             progress.record(done, total)
             on_progress()
 
@@ -192,22 +192,22 @@ class Restorer:
                     specs,
                     shards=shards,
                     damaged=damaged,
-                    on_progress=record,
+                    on_progress=record_progress,
                     row_filter=row_filter,
                 )
             except (CorruptFileError, FileMissingError) as error:
                 damaged.add(error.name)
-                source = self._catalog.chain_without(manifest, damaged)
+                source = self._catalog.manifest_without(manifest, damaged)
                 if source is None:
                     raise
                 self._notify(f"{error}; restoring without it")
         raise NoCheckpointError(f"checkpoint {manifest.at.epoch} is not fully readable")
 
-    def _choose(self, epoch: int | None, damaged: set[str]) -> Manifest:
+    def _choose_checkpoint(self, epoch: int | None, damaged: set[str]) -> Manifest:
         """Return the checkpoint to try next, avoiding the files that are known to be corrupt."""
         if epoch is not None:
             manifest = self._catalog.read_epoch(epoch)
-            found = self._catalog.chain_without(manifest, damaged)
+            found = self._catalog.manifest_without(manifest, damaged)
         else:
             found = self._catalog.newest_intact(damaged)
         if found is None:
@@ -218,25 +218,27 @@ class Restorer:
             )
         return found
 
-    def _check(self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Sequence[str]) -> None:
-        found = differences(manifest.description, describe(specs), reset)
+    def _check_compatible(
+        self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Sequence[str]
+    ) -> None:
+        found = find_incompatibilities(manifest.description, describe_model(specs), reset)
         if found:
             raise IncompatibleModelError(self._location.url, found)
 
-    def _is_as_stored(
+    def _needs_no_conversion(
         self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Sequence[str]
     ) -> bool:
         """Return whether these shards can resume from the checkpoint's files without conversion."""
-        is_changed = filter_for(manifest, specs, reset).changes_anything
+        is_changed = build_reset_filter(manifest, specs, reset).changes_anything
         return len(specs) == len(manifest.shards) and not is_changed
 
-    def _rewrite(
+    def _convert_checkpoint(
         self, manifest: Manifest, specs: Sequence[ShardSpec], at: Cursor, reset: Sequence[str]
     ) -> Manifest:
         """Convert a checkpoint into new base snapshots that match these shard specs."""
-        reset_filter = filter_for(manifest, specs, reset)
+        reset_filter = build_reset_filter(manifest, specs, reset)
         chains = self.reshard(manifest, len(specs), at, reset_filter)
-        return replace(manifest, shards=chains, description=describe(specs))
+        return replace(manifest, shards=chains, description=describe_model(specs))
 
     def reshard(
         self, manifest: Manifest, shards: int, at: Cursor, reset_filter: ResetFilter = NO_RESET

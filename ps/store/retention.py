@@ -8,8 +8,8 @@ from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, StoreError
-from trilith.ps.store.age import ages_by_stamps
-from trilith.ps.store.inventory import ReachableFiles, age_order, newest_first
+from trilith.ps.store.age import ages_from_times
+from trilith.ps.store.inventory import ReachableFiles, age_sort_key, newest_first
 from trilith.ps.store.names import (
     BASES,
     BLOCKS,
@@ -18,13 +18,13 @@ from trilith.ps.store.names import (
     RETIRED,
     base_name,
     block_name,
+    end_version,
     lease_name,
     manifest_name,
-    retired_in,
-    version_of,
+    retired_files,
 )
 from trilith.ps.store.settings import KeepSection
-from trilith.ps.store.size_limit import files_of, within_copies
+from trilith.ps.store.size_limit import fit_to_size_limit, reachable_files
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -60,7 +60,7 @@ class PrunePlan:
     doubtful: int = 0
 
 
-def plan(
+def plan_pruning(
     inventory: Inventory,
     limits: KeepSection,
     *,
@@ -81,36 +81,36 @@ def plan(
     chains: The running job's current files, which are kept even if no checkpoint references them.
     writing_since: The running job's first fencing token, by default the newest. unfinished: Temporary files.
     """
-    _reject_what_cannot_be_read(inventory)
-    newest = inventory.newest
+    _reject_foreign_files(inventory)
+    newest = inventory.newest_manifest
     if newest is None:
         return PrunePlan()
     pinned = {*inventory.pins.values(), *inventory.manifests.keys() & set(pinned)}
     order = [inventory.manifests[at] for at in newest_first(inventory.manifests)]
     if ages is not None:
-        ages.forget(order)
-    too_old = _too_old(order, limits.age_s, now_us, ages)
-    kept, reachable = _kept(inventory, limits, too_old, pinned)
+        ages.drop_missing(order)
+    too_old = _certainly_expired(order, limits.age_s, now_us, ages)
+    kept, reachable = _select_retained(inventory, limits, too_old, pinned)
     if limits.copies is not None:
-        history_of = partial(_history, history_s=limits.history_s)
-        kept = within_copies(inventory, kept, pinned, limits.copies, history_of)
-        reachable = files_of(inventory, kept)
+        history_of = partial(_thin_history, history_s=limits.history_s)
+        kept = fit_to_size_limit(inventory, kept, pinned, limits.copies, history_of)
+        reachable = reachable_files(inventory, kept)
     gone = [at for at in inventory.manifests if at not in kept and at in inventory.manifest_files]
     reachable.add(chains)
     own = max((newest.at.generation, *inventory.fencing_tokens))
-    files = _unreachable(
+    files = _unreachable_files(
         inventory, newest, reachable, own if writing_since is None else writing_since
     )
     return PrunePlan(
         checkpoints=tuple(reversed(newest_first(gone))),
         files=tuple(name for name, _ in files),
         leftovers=(
-            *(manifest_name(at) for at in _old_damaged(inventory, kept)),
+            *(manifest_name(at) for at in _old_damaged_checkpoints(inventory, kept)),
             *(lease_name(generation) for generation in inventory.fencing_tokens[:-_LEASES_KEPT]),
             *(name for name in unfinished if name.startswith((BLOCKS, BASES, MANIFESTS, RETIRED))),
         ),
         bytes=sum(size for _, size in files),
-        doubtful=len((_seemingly_old(order, limits.age_s, now_us) - too_old) & kept - pinned),
+        doubtful=len((_possibly_expired(order, limits.age_s, now_us) - too_old) & kept - pinned),
     )
 
 
@@ -137,15 +137,15 @@ def prune(
 
     A crash leaves only intact checkpoints and unneeded files, which the next run deletes. Returns what was
     deleted, or would be with dry_run. on_step is called after each step, for crash tests. Raises the errors
-    of plan(), and StoreUnavailableError.
+    of plan_pruning(), and StoreUnavailableError.
 
     unused: Given the checkpoints that the plan drops, returns those that no operation is using.
     """
-    step = on_step or _ignore
+    step = on_step or _ignore_step
     location = catalog.location
     unfinished = location.list_unfinished()
-    planned = plan(  # 1
-        catalog.survey(),
+    planned = plan_pruning(  # 1
+        catalog.take_inventory(),
         limits,
         now_us=now_us,
         pinned=pinned,
@@ -154,15 +154,15 @@ def prune(
         unfinished=[info.name for info in unfinished],
         ages=ages,
     )
-    planned = replace(planned, leftover_bytes=_bytes_of(planned.leftovers, location, unfinished))
+    planned = replace(planned, leftover_bytes=_total_bytes(planned.leftovers, location, unfinished))
     if dry_run:
         return planned
     step("prune.1")
     planned = replace(planned, checkpoints=unused(planned.checkpoints))
     location.delete([manifest_name(at) for at in planned.checkpoints])  # 2
     step("prune.2")
-    inventory = catalog.survey()  # 3
-    left = plan(
+    inventory = catalog.take_inventory()  # 3
+    left = plan_pruning(
         inventory,
         KeepSection(checkpoints=None),
         now_us=now_us,
@@ -172,21 +172,23 @@ def prune(
     step("prune.3")
     location.delete(left.files)  # 4
     step("prune.4")
-    location.delete([*planned.leftovers, *_unused_retired(location, inventory)])  # 5
+    location.delete([*planned.leftovers, *_unused_retired_files(location, inventory)])  # 5
     step("prune.5")
     return replace(planned, files=left.files, bytes=left.bytes)
 
 
-def _unused_retired(location: Location, inventory: Inventory) -> list[str]:
+def _unused_retired_files(location: Location, inventory: Inventory) -> list[str]:
     """Return the files of retired offsets that no checkpoint needs. A newer one may be about to be used."""
     used = {
-        name for manifest in inventory.manifests.values() for name in retired_in(manifest.positions)
+        name
+        for manifest in inventory.manifests.values()
+        for name in retired_files(manifest.positions)
     }
     names = {info.name for info in location.list(RETIRED)} if used else set()
     return sorted(name for name in names - used if name < max(used))
 
 
-def _bytes_of(names: Sequence[str], location: Location, unfinished: Sequence[FileInfo]) -> int:
+def _total_bytes(names: Sequence[str], location: Location, unfinished: Sequence[FileInfo]) -> int:
     if not names:
         return 0
     listed = [*unfinished, *location.list(MANIFESTS), *location.list(LEASES)]
@@ -194,7 +196,7 @@ def _bytes_of(names: Sequence[str], location: Location, unfinished: Sequence[Fil
     return sum(sizes.get(name, 0) for name in names)
 
 
-def _reject_what_cannot_be_read(inventory: Inventory) -> None:
+def _reject_foreign_files(inventory: Inventory) -> None:
     for name in sorted(inventory.foreign):
         raise StoreError(
             f"{inventory.faults[name]}; nothing was deleted, because that checkpoint may need any file"
@@ -208,17 +210,17 @@ def _reject_what_cannot_be_read(inventory: Inventory) -> None:
             )
 
 
-def _too_old(
+def _certainly_expired(
     order: Sequence[Manifest], limit_s: float | None, now_us: int, ages: CheckpointAges | None
 ) -> set[Cursor]:
     """Return the checkpoints that are certainly older than the age limit."""
     if limit_s is None:
         return set()
-    found = ages_by_stamps(order, now_us) if ages is None else ages.ages(order, limit_s)
+    found = ages_from_times(order, now_us) if ages is None else ages.ages(order, limit_s)
     return {at for at, age_s in (found or {}).items() if age_s > limit_s}
 
 
-def _seemingly_old(order: Sequence[Manifest], limit_s: float | None, now_us: int) -> set[Cursor]:
+def _possibly_expired(order: Sequence[Manifest], limit_s: float | None, now_us: int) -> set[Cursor]:
     """Return the checkpoints whose timestamps are older than the limit or in the future."""
     if limit_s is None:
         return set()
@@ -228,7 +230,7 @@ def _seemingly_old(order: Sequence[Manifest], limit_s: float | None, now_us: int
     }
 
 
-def _kept(
+def _select_retained(
     inventory: Inventory, limits: KeepSection, too_old: set[Cursor], pinned: set[Cursor]
 ) -> tuple[set[Cursor], ReachableFiles]:
     """Return the checkpoints to keep and the files that they need."""
@@ -240,9 +242,9 @@ def _kept(
         reachable.add(inventory.manifests[at].shards)
 
     order = newest_first(inventory.manifests)
-    for at in sorted({*order[:1], *pinned}, key=age_order, reverse=True):
+    for at in sorted({*order[:1], *pinned}, key=age_sort_key, reverse=True):
         keep(at)
-    history = _history([inventory.manifests[at] for at in order], limits.history_s)
+    history = _thin_history([inventory.manifests[at] for at in order], limits.history_s)
     for rank, at in enumerate(order):
         if at in kept:
             continue
@@ -251,13 +253,16 @@ def _kept(
             continue
         if at in too_old:
             continue
-        if limits.bytes is not None and reachable.bytes + reachable.added(manifest) > limits.bytes:
+        if (
+            limits.bytes is not None
+            and reachable.bytes + reachable.added_bytes(manifest) > limits.bytes
+        ):
             break
         keep(at)
     return kept, reachable
 
 
-def _history(order: Sequence[Manifest], history_s: float | None) -> set[Cursor]:
+def _thin_history(order: Sequence[Manifest], history_s: float | None) -> set[Cursor]:
     """Thin out checkpoints, given newest first, so that no gap is longer than the age of its newer end.
 
     Ages are sums of gaps. Downtime or a clock jump counts as one longest gap, so it cannot expire the history.
@@ -275,7 +280,7 @@ def _history(order: Sequence[Manifest], history_s: float | None) -> set[Cursor]:
     return {order[rank].at for rank in ranks}
 
 
-def _unreachable(
+def _unreachable_files(
     inventory: Inventory, newest: Manifest, reachable: ReachableFiles, own: int
 ) -> list[tuple[str, int]]:
     """Return the name and size of each data file that no kept or upcoming checkpoint needs.
@@ -284,31 +289,31 @@ def _unreachable(
     """
     chains = {chain.shard: set(chain.blocks) for chain in newest.shards}
 
-    def is_of_the_next_checkpoint(at: Cursor) -> bool:
+    def is_in_next_checkpoint(at: Cursor) -> bool:
         return at.epoch > newest.at.epoch and at.generation >= own
 
     files = [
         (block_name(shard, at), size)
         for (shard, at), size in sorted(inventory.blocks.items())
         if (shard, at) not in reachable.blocks
-        and not is_of_the_next_checkpoint(at)
-        and version_of(at) not in chains.get(shard, ())
+        and not is_in_next_checkpoint(at)
+        and end_version(at) not in chains.get(shard, ())
     ]
     files += [
         (base_name(shard, at), size)
         for (shard, at), size in sorted(inventory.bases.items())
         if (shard, at) not in reachable.bases
-        and not is_of_the_next_checkpoint(at)
+        and not is_in_next_checkpoint(at)
         and at not in chains.get(shard, ())
     ]
     return files
 
 
-def _old_damaged(inventory: Inventory, kept: set[Cursor]) -> list[Cursor]:
-    oldest = min(map(age_order, kept))
+def _old_damaged_checkpoints(inventory: Inventory, kept: set[Cursor]) -> list[Cursor]:
+    oldest = min(map(age_sort_key, kept))
     damaged = (at for at in inventory.manifest_files if manifest_name(at) in inventory.faults)
-    return [at for at in damaged if age_order(at) < oldest]
+    return [at for at in damaged if age_sort_key(at) < oldest]
 
 
-def _ignore(step: str) -> None:
+def _ignore_step(step: str) -> None:
     del step

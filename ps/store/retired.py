@@ -7,35 +7,35 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.block.fields import Fields
-from trilith.ps.store.envelope import FileKind, open_record, seal_record
-from trilith.ps.store.names import retired_in
+from trilith.ps.block.fields import FieldReader
+from trilith.ps.store.envelope import FileKind, decode_record, encode_record
+from trilith.ps.store.names import retired_files
 
 if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.ps.stream import Positions
 
 
-def write_retired(location: Location, file: str, offsets: Positions) -> None:
+def write_retired_offsets(location: Location, file: str, offsets: Positions) -> None:
     """Write a file of retired offsets. Raises StoreUnavailableError."""
-    location.write(file, [seal_record(FileKind.RETIRED, [file, sorted(offsets.items())])])
+    location.write(file, [encode_record(FileKind.RETIRED, [file, sorted(offsets.items())])])
 
 
-def with_retired(location: Location, positions: Positions) -> Positions:
+def load_retired(location: Location, positions: Positions) -> Positions:
     """Return a checkpoint's offsets, with the retired offsets in place of their sums. Raises StoreError."""
-    for file in retired_in(positions):
-        fields = Fields(
-            file, open_record(FileKind.RETIRED, location.read(file), file), "offsets", 2
+    for file in retired_files(positions):
+        fields = FieldReader(
+            file, decode_record(FileKind.RETIRED, location.read(file), file), "offsets", 2
         )
-        if fields.text() != file:
-            raise fields.malformed("the file does not match its name")
-        positions = expanded(positions, fields.numbers_by_name("position"))
+        if fields.read_str() != file:
+            raise fields.corruption_error("the file does not match its name")
+        positions = expand_retired(positions, fields.read_ints_by_name("position"))
     return positions
 
 
-def expanded(positions: Positions, retired: Positions) -> Positions:
+def expand_retired(positions: Positions, retired: Positions) -> Positions:
     """Return the offsets with `retired`, which was read from their file, in place of the sums."""
-    for file in retired_in(positions):
+    for file in retired_files(positions):
         active = {name: at for name, at in positions.items() if not name.startswith(file)}
         positions = retired | active
     return positions

@@ -36,12 +36,12 @@ def mix64(fids: U64) -> U64:
     return mixed
 
 
-def buckets_of(fids: U64) -> U16:
+def row_buckets(fids: U64) -> U16:
     """Return the hash bucket of each feature ID, which determines its shard: uint64[n] -> uint16[n]."""
     return (mix64(fids) >> _BUCKET_SHIFT).astype(np.uint16)
 
 
-def no_rows(width: int, state_width: int, room: int = 0) -> TableDelta:
+def empty_delta(width: int, state_width: int, room: int = 0) -> TableDelta:
     """Return an empty TableDelta with the given row widths, or one with `room` uninitialized rows."""
     return TableDelta(
         fids=np.empty(room, np.uint64),
@@ -59,7 +59,7 @@ def first_rows(rows: TableDelta, n: int) -> TableDelta:
     )
 
 
-def pick(rows: TableDelta, places: I64 | Bool, removed: I64 | Bool) -> TableDelta:
+def select_rows(rows: TableDelta, places: I64 | Bool, removed: I64 | Bool) -> TableDelta:
     """Copy the rows at `places` and the removals at `removed`, each given as indexes or a mask."""
     # take() copies rows of a matrix several times faster than indexing does.
     at = np.flatnonzero(places) if places.dtype == np.bool_ else places
@@ -72,18 +72,18 @@ def pick(rows: TableDelta, places: I64 | Bool, removed: I64 | Bool) -> TableDelt
     )
 
 
-def in_buckets(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDelta:
+def rows_in_buckets(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDelta:
     """Return the changed and removed rows in a range of ID hash buckets, or `rows` if that is all."""
     if first_bucket <= 0 and end_bucket >= BUCKETS:
         return rows
     inside, removed = (
         (buckets >= first_bucket) & (buckets < end_bucket)
-        for buckets in (buckets_of(rows.fids), buckets_of(rows.removed))
+        for buckets in (row_buckets(rows.fids), row_buckets(rows.removed))
     )
-    return rows if inside.all() and removed.all() else pick(rows, inside, removed)
+    return rows if inside.all() and removed.all() else select_rows(rows, inside, removed)
 
 
-def newest(changes: Sequence[TableDelta]) -> TableDelta:
+def merge_newest(changes: Sequence[TableDelta]) -> TableDelta:
     """Merge consecutive deltas into one, sorted by feature ID, keeping each ID's newest row or removal.
 
     Raises ShapeError if the deltas have different shapes.
@@ -119,7 +119,7 @@ class BucketRange(NamedTuple):
     first: int
     end: int
 
-    def touches(self, other: BucketRange) -> bool:
+    def overlaps(self, other: BucketRange) -> bool:
         """Return whether the two ranges overlap."""
         return self.first < other.end and other.first < self.end
 

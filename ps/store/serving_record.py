@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError
-from trilith.ps.block.fields import Fields
-from trilith.ps.store.envelope import FileKind, open_record, seal_record
+from trilith.ps.block.fields import FieldReader
+from trilith.ps.store.envelope import FileKind, decode_record, encode_record
 from trilith.ps.store.names import SERVING
 
 if TYPE_CHECKING:
@@ -81,39 +81,41 @@ def read_serving_record(location: Location) -> ServingRecord:
 
 def check_serving_record(location: Location) -> ServingRecord:
     """Read and verify the record of which models the job serves. Raises StoreError if that fails."""
-    payload = open_record(FileKind.SERVING, location.read(SERVING), SERVING)
-    fields = Fields(SERVING, payload, "serving record")
+    payload = decode_record(FileKind.SERVING, location.read(SERVING), SERVING)
+    fields = FieldReader(SERVING, payload, "serving record")
     if fields.length not in (4, 5):
-        raise fields.malformed("is not a list of 4 or 5")
+        raise fields.corruption_error("is not a list of 4 or 5")
     return ServingRecord(
-        version=fields.integer(),
-        live=fields.text(),
+        version=fields.read_int(),
+        live=fields.read_str(),
         shares={
-            entry.text(): entry.integer(most=_MILLION) / _MILLION
-            for entry in fields.entries("share", 2)
+            entry.read_str(): entry.read_int(most=_MILLION) / _MILLION
+            for entry in fields.read_entries("share", 2)
         },
         sources=tuple(
             ModelSource(
-                name=entry.text(),
-                text=entry.text(),
-                file=entry.text(),
-                folder=entry.text(),
-                store=entry.optional_text(),
-                added=entry.integer(),
+                name=entry.read_str(),
+                text=entry.read_str(),
+                file=entry.read_str(),
+                folder=entry.read_str(),
+                store=entry.read_optional_str(),
+                added=entry.read_int(),
             )
-            for entry in fields.entries("model", 6)
+            for entry in fields.read_entries("model", 6)
         ),
-        held=None if fields.length == 4 else _held(fields.inner("hold", 5)),
+        held=None if fields.length == 4 else _read_held_models(fields.read_nested("hold", 5)),
     )
 
 
-def _held(fields: Fields) -> HeldModels:
+def _read_held_models(fields: FieldReader) -> HeldModels:
     return HeldModels(
-        since_us=fields.time_us(),
-        is_paused=fields.flag(),
-        reasons=tuple(entry.text() for entry in fields.entries("reason", 1)),
-        checkpoint=fields.optional_cursor(),
-        others={entry.text(): entry.cursor() for entry in fields.entries("checkpoint", 3)},
+        since_us=fields.read_time_us(),
+        is_paused=fields.read_bool(),
+        reasons=tuple(entry.read_str() for entry in fields.read_entries("reason", 1)),
+        checkpoint=fields.read_optional_cursor(),
+        others={
+            entry.read_str(): entry.read_cursor() for entry in fields.read_entries("checkpoint", 3)
+        },
     )
 
 
@@ -129,4 +131,4 @@ def write_serving_record(location: Location, record: ServingRecord) -> None:
         reasons = [[reason] for reason in held.reasons]
         others = [[name, *at] for name, at in held.others.items()]
         fields.append([held.since_us, held.is_paused, reasons, held.checkpoint, others])
-    location.write(SERVING, [seal_record(FileKind.SERVING, fields)])
+    location.write(SERVING, [encode_record(FileKind.SERVING, fields)])

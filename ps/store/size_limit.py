@@ -19,7 +19,7 @@ LEAST_BYTES = 128 << 20
 _GROWTH_COPIES = 4
 
 
-def files_of(inventory: Inventory, checkpoints: Iterable[Cursor]) -> ReachableFiles:
+def reachable_files(inventory: Inventory, checkpoints: Iterable[Cursor]) -> ReachableFiles:
     """Return the files that these checkpoints need."""
     files = ReachableFiles(inventory)
     for at in newest_first(checkpoints):
@@ -27,7 +27,7 @@ def files_of(inventory: Inventory, checkpoints: Iterable[Cursor]) -> ReachableFi
     return files
 
 
-def within_copies(
+def fit_to_size_limit(
     inventory: Inventory,
     kept: set[Cursor],
     pinned: Collection[Cursor],
@@ -41,7 +41,7 @@ def within_copies(
     order = [inventory.manifests[at] for at in newest_first(kept)]
     # The largest model counts, so that an accident that empties the model does not delete its history.
     model_bytes = max(
-        sum(inventory.bases.get(key, 0) for key in _bases(manifest)) for manifest in order
+        sum(inventory.bases.get(key, 0) for key in _base_ids(manifest)) for manifest in order
     )
     # A model may have outgrown its base snapshots, or have none yet. A block holds each row at most once.
     blocks = (
@@ -53,41 +53,42 @@ def within_copies(
     fixed = {order[0].at, *pinned}
     # If the newest checkpoint alone exceeds the limit, deleting those that share its files frees nothing.
     most_bytes = max(
-        limit_bytes + files_of(inventory, pinned).bytes, files_of(inventory, fixed).bytes
+        limit_bytes + reachable_files(inventory, pinned).bytes,
+        reachable_files(inventory, fixed).bytes,
     )
-    if files_of(inventory, kept).bytes <= most_bytes:
+    if reachable_files(inventory, kept).bytes <= most_bytes:
         return kept
-    history = newest_first(history_of(_cheapest(order)) - fixed)
-    while (files := files_of(inventory, [*fixed, *history])).bytes > most_bytes and history:
+    history = newest_first(history_of(_drop_costlier_neighbors(order)) - fixed)
+    while (files := reachable_files(inventory, [*fixed, *history])).bytes > most_bytes and history:
         ages_us = [order[0].created_us - inventory.manifests[at].created_us for at in history]
-        del history[_least_needed(ages_us)]
+        del history[_most_redundant_index(ages_us)]
     found = {*fixed, *history}
     for manifest in order:
-        if files.bytes + files.added(manifest) > most_bytes:
+        if files.bytes + files.added_bytes(manifest) > most_bytes:
             break
         files.add(manifest.shards)
         found.add(manifest.at)
     return found
 
 
-def _bases(manifest: Manifest) -> tuple[tuple[int, Cursor], ...]:
+def _base_ids(manifest: Manifest) -> tuple[tuple[int, Cursor], ...]:
     return tuple((chain.shard, chain.base) for chain in manifest.shards if chain.base is not None)
 
 
-def _cheapest(order: Sequence[Manifest]) -> list[Manifest]:
+def _drop_costlier_neighbors(order: Sequence[Manifest]) -> list[Manifest]:
     """Omit each checkpoint for which one of a similar age has the same base snapshots and fewer blocks."""
-    first = {_bases(manifest): manifest for manifest in order}
+    first = {_base_ids(manifest): manifest for manifest in order}
     now_us = order[0].created_us
     return [
         manifest
         for manifest in order
-        if (oldest := first[_bases(manifest)]) is manifest
+        if (oldest := first[_base_ids(manifest)]) is manifest
         or manifest is order[0]
         or 4 * (manifest.created_us - oldest.created_us) > now_us - manifest.created_us
     ]
 
 
-def _least_needed(ages_us: Sequence[int]) -> int:
+def _most_redundant_index(ages_us: Sequence[int]) -> int:
     """Return the index of the age whose neighbors are closest in ratio. The oldest is chosen last."""
     newer_us = [0, *ages_us]
     ratios = [older / max(newer, 1) for newer, older in zip(newer_us, ages_us[1:], strict=False)]

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError, NoCheckpointError, SpecError
-from trilith.ps.store.inventory import names_of
+from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.manifest import Snapshot, decode_snapshot, encode_snapshot
-from trilith.ps.store.names import LAST_GOOD, SNAPSHOTS, snapshot_file, snapshot_of
+from trilith.ps.store.names import LAST_GOOD, SNAPSHOTS, parse_snapshot, snapshot_file_name
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
@@ -25,7 +25,7 @@ def create_snapshot(catalog: CheckpointCatalog, name: str, at: Cursor, *, now_us
     Raises SpecError if the name is invalid or taken, NoCheckpointError, or another StoreError.
     """
     location = catalog.location
-    file = snapshot_file(name)
+    file = snapshot_file_name(name)
     snapshot = Snapshot(name, now_us, catalog.read(at))  # 1
     if not location.create(file, encode_snapshot(snapshot)):  # 2
         there = decode_snapshot(location.read(file), file)
@@ -35,12 +35,12 @@ def create_snapshot(catalog: CheckpointCatalog, name: str, at: Cursor, *, now_us
                 "another name, or delete that snapshot"
             )
         return there
-    missing = catalog.survey().missing(snapshot.manifest)  # 3
+    missing = catalog.take_inventory().missing_files(snapshot.manifest)  # 3
     if missing:
         location.delete([file])
         raise NoCheckpointError(
             f"checkpoint {at.epoch} of store {location.url} is missing {len(missing)} of its "
-            f"{len(names_of(snapshot.manifest))} files ({missing[0]}); choose another checkpoint"
+            f"{len(manifest_file_names(snapshot.manifest))} files ({missing[0]}); choose another checkpoint"
         )
     return snapshot
 
@@ -50,11 +50,11 @@ def delete_snapshot(location: Location, name: str, *, dry_run: bool = False) -> 
 
     Its checkpoint becomes subject to retention. Raises NoCheckpointError, SpecError or StoreUnavailableError.
     """
-    file = snapshot_file(name)
+    file = snapshot_file_name(name)
     try:
         location.size(file)
     except FileMissingError as error:
-        known = [snapshot_of(info.name) or "" for info in location.list(SNAPSHOTS)]
+        known = [parse_snapshot(info.name) or "" for info in location.list(SNAPSHOTS)]
         raise NoCheckpointError(
             f"store {location.url} has no snapshot {name!r}; it has "
             f"{', '.join(repr(snapshot) for snapshot in known if snapshot) or 'none'}"
@@ -63,6 +63,6 @@ def delete_snapshot(location: Location, name: str, *, dry_run: bool = False) -> 
         location.delete([file])
 
 
-def is_held(location: Location) -> bool:
+def is_publishing_paused(location: Location) -> bool:
     """Return whether the anomaly guard has paused model publishing, so replicas serve the last good snapshot."""
-    return any(info.name == snapshot_file(LAST_GOOD) for info in location.list(SNAPSHOTS))
+    return any(info.name == snapshot_file_name(LAST_GOOD) for info in location.list(SNAPSHOTS))

@@ -53,17 +53,17 @@ class RunTasks(Protocol):
         ...
 
 
-def run_in_place(
+def run_tasks_serially(
     location: Location, tasks: Sequence[StoreTask[R]], on_written: OnWritten | None = None
 ) -> list[R]:
     """Run the tasks one after another in the calling thread. See RunTasks."""
     written = [0] * len(tasks)
     results: list[R] = []
 
-    def record(n_bytes: int) -> None:
+    def record_written(n_bytes: int) -> None:
         written[len(results)] = n_bytes
         if on_written is not None:
             on_written(sum(written))
 
-    results.extend(task.run(location, record) for task in tasks)
+    results.extend(task.run(location, record_written) for task in tasks)
     return results

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING
 from trilith.ps.block.block import DenseDelta
 from trilith.ps.features import (
     feature_differences,
-    named_settings,
+    prefix_feature_names,
     renamed_features,
 )
 from trilith.ps.state.label_counts import PAIRS
-from trilith.ps.state.names import name_tables_in
-from trilith.ps.store.compatibility import regressions_dropped, rows_reset
-from trilith.ps.store.dense_fit import PartNames, can_fit
-from trilith.ps.store.description import describe
-from trilith.ps.store.migration import migrated_dense
-from trilith.ps.store.reset_filter import ResetFilter, filter_for
+from trilith.ps.state.names import filter_name_tables
+from trilith.ps.store.compatibility import dropped_regressions, expand_reset_names
+from trilith.ps.store.dense_fit import PartNames, can_adapt_dense
+from trilith.ps.store.description import describe_model
+from trilith.ps.store.migration import migrate_dense_description
+from trilith.ps.store.reset_filter import ResetFilter, build_reset_filter
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -53,11 +53,11 @@ class TransferDifferences:
     changed: tuple[str, ...] = ()
 
     @property
-    def reset(self) -> frozenset[str]:
+    def reset_parts(self) -> frozenset[str]:
         """The names of the model parts that a warm start does not copy at all."""
         return frozenset(self.left_out) | self.afresh.keys()
 
-    def reported(self) -> list[str]:
+    def messages(self) -> list[str]:
         """Return a message for each model part that a warm start cannot copy unchanged."""
         lines = [f"reset: {name}: {how}" for name, how in sorted(self.afresh.items())]
         lines += [
@@ -83,11 +83,12 @@ def transfer_differences(
         afresh |= feature_differences(stored.features, job.features, reset)
         in_job = {feature.name for feature in job.features if feature.in_use}
         in_job |= set(renamed_features(stored.features, job.features).values())
-        rows = {feature.rows for feature in job.features if feature.in_use}
+        rows = {feature.reset_name for feature in job.features if feature.in_use}
         left_out += [
             feature.name
             for feature in stored.features
-            if feature.name not in in_job and (feature.rows is None or feature.rows not in rows)
+            if feature.name not in in_job
+            and (feature.reset_name is None or feature.reset_name not in rows)
         ]
     for name, table in stored.tables.items():
         if name in stored.state_tables:
@@ -98,7 +99,7 @@ def transfer_differences(
         elif now.width != table.width:
             afresh[name] = f"a row has {now.width} weights in the job, {table.width} in the store"
         else:
-            gone = rows_reset(stored, {*left_out, *afresh, *reset})
+            gone = expand_reset_names(stored, {*left_out, *afresh, *reset})
             left_out += [
                 f"{name}.{slot}"
                 for slot in sorted(table.slots.keys() - now.slots.keys())
@@ -108,7 +109,7 @@ def transfer_differences(
     for name, variable in stored.dense.items():
         if name not in job.dense:
             left_out.append(name)
-        elif not can_fit(variable, job.dense[name], names):
+        elif not can_adapt_dense(variable, job.dense[name], names):
             shapes = (
                 f"{list(job.dense[name].shape)} in the job, {list(variable.shape)} in the store"
             )
@@ -118,15 +119,17 @@ def transfer_differences(
     return TransferDifferences(
         tuple(name for name in dict.fromkeys(left_out) if name not in reset),
         {name: how for name, how in afresh.items() if name not in reset},
-        _with_new_state(stored, job, done),
-        _changed_slots(stored, job, rows_reset(stored, done)) + notes,
+        _optimizer_changes(stored, job, done),
+        _changed_slots(stored, job, expand_reset_names(stored, done)) + notes,
     )
 
 
-def _with_new_state(
+def _optimizer_changes(
     stored: ModelDescription, job: ModelDescription, reset: Collection[str]
 ) -> dict[str, str]:
-    dense = {name: migrated_dense(name, variable) for name, variable in stored.dense.items()}
+    dense = {
+        name: migrate_dense_description(name, variable) for name, variable in stored.dense.items()
+    }
     pairs = {
         name: (entry.optimizer, of[name].optimizer)
         for before, of in ((stored.tables, job.tables), (dense, job.dense))
@@ -145,7 +148,7 @@ def _changed_slots(
 ) -> tuple[str, ...]:
     return tuple(
         "changed settings for "
-        f"{named_settings(job.features, name, slot, job.tables[name].slots[slot])}; previously "
+        f"{prefix_feature_names(job.features, name, slot, job.tables[name].slots[slot])}; previously "
         f"{settings}"
         for name, table in sorted(stored.tables.items())
         if name in job.tables and name not in stored.state_tables and name not in reset
@@ -154,13 +157,13 @@ def _changed_slots(
     )
 
 
-def _has_same_pairs(stored: ModelDescription, job: ModelDescription) -> bool:
+def _has_same_pair_counts(stored: ModelDescription, job: ModelDescription) -> bool:
     """Return whether the job keeps the stacked regression, which would predict nonsense without its pair counts."""
     before, now = stored.tables.get(PAIRS), job.tables.get(PAIRS)
     if before is None or now is None or before.width != now.width:
         return False
     parts = {name: variable.parts for name, variable in job.dense.items()}
-    dropped = regressions_dropped(stored, parts) - {"floor"}
+    dropped = dropped_regressions(stored, parts) - {"floor"}
     return before.slots.keys() <= now.slots.keys() and not dropped
 
 
@@ -173,13 +176,13 @@ class TransferFilter(ResetFilter):
         super().__init__(
             sliced={variable.name for variable in specs[0].dense if variable.held is not None}
         )
-        self._kept = filter_for(manifest, specs, reset)
+        self._reset_filter = build_reset_filter(manifest, specs, reset)
         self._model = specs[0].model
         state = manifest.description.state_tables
-        self._left_out = state.difference(name_tables_in(state))
-        job = describe(specs)
-        if not reset and _has_same_pairs(manifest.description, job):
-            self._left_out -= {PAIRS}
+        self._excluded_tables = state.difference(filter_name_tables(state))
+        job = describe_model(specs)
+        if not reset and _has_same_pair_counts(manifest.description, job):
+            self._excluded_tables -= {PAIRS}
         renewed = transfer_differences(manifest.description, job, reset).new_state
         self._optimizers: dict[str, Optimizer] = {}
         for spec in specs:
@@ -188,14 +191,14 @@ class TransferFilter(ResetFilter):
 
     def __contains__(self, name: object) -> bool:
         """Return whether a warm start skips this table or dense variable."""
-        return name in self._left_out or name in self._kept
+        return name in self._excluded_tables or name in self._reset_filter
 
-    def shape(self, table: str, width: int, state_width: int) -> tuple[int, int]:
+    def converted_widths(self, table: str, width: int, state_width: int) -> tuple[int, int]:
         optimizer = self._optimizers.get(table)
         return width, state_width if optimizer is None else optimizer.state_width(width)
 
-    def rows(self, table: str, rows: TableDelta) -> TableDelta:
-        kept, optimizer = self._kept.rows(table, rows), self._optimizers.get(table)
+    def convert(self, table: str, rows: TableDelta) -> TableDelta:
+        kept, optimizer = self._reset_filter.convert(table, rows), self._optimizers.get(table)
         if optimizer is None:
             return kept
         # Imported lazily, because loading its kernels is too slow for offline commands.
@@ -203,14 +206,16 @@ class TransferFilter(ResetFilter):
 
         return replace(kept, state=initial_state(optimizer, kept.weights))
 
-    def block(self, block: Block) -> Block:
+    def filter_block(self, block: Block) -> Block:
         """Adapt saved shard data to the new model, dropping stream state such as offsets and ID counts."""
-        dense = {name: self._renewed(name, value) for name, value in block.dense.items()}
-        kept = self._kept.block(replace(block, dense=dense, tables={}))
+        dense = {
+            name: self._reset_optimizer_state(name, value) for name, value in block.dense.items()
+        }
+        kept = self._reset_filter.filter_block(replace(block, dense=dense, tables={}))
         return replace(
             kept,
             model=self._model,
-            tables={n: self.rows(n, rows) for n, rows in block.tables.items() if n not in self},
+            tables={n: self.convert(n, rows) for n, rows in block.tables.items() if n not in self},
             event_ts_us=0,
             ingest_us=None,
             filters={},
@@ -221,7 +226,7 @@ class TransferFilter(ResetFilter):
             pushes_repeated=0,
         )
 
-    def _renewed(self, name: str, value: DenseDelta) -> DenseDelta:
+    def _reset_optimizer_state(self, name: str, value: DenseDelta) -> DenseDelta:
         optimizer = self._optimizers.get(name)
         if optimizer is None:
             return value

@@ -10,7 +10,7 @@ from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileE
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.definition import read_definition
 from trilith.ps.store.identity import read_identity
-from trilith.ps.store.inventory import names_of
+from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.lease_record import check_lease_file
 from trilith.ps.store.names import (
     BLOCKS,
@@ -21,14 +21,14 @@ from trilith.ps.store.names import (
     SERVING,
     base_name,
     block_name,
-    cursor_of,
-    fencing_token_of,
+    end_version,
     is_store_file,
-    retired_in,
-    shard_of,
-    version_of,
+    parse_cursor,
+    parse_fencing_token,
+    parse_shard_number,
+    retired_files,
 )
-from trilith.ps.store.retired import with_retired
+from trilith.ps.store.retired import load_retired
 from trilith.ps.store.serving_record import check_serving_record
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class StoreVerification:
         )
 
 
-def verify(
+def verify_store(
     location: Location,
     *,
     deep: bool = True,
@@ -103,23 +103,23 @@ def verify(
     Corruption is reported, not raised. Raises StoreUnavailableError.
     """
     catalog = CheckpointCatalog(location)
-    inventory = catalog.survey()
+    inventory = catalog.take_inventory()
     manifests = inventory.oldest_first() if only is None else [catalog.read(only)]
     verification = _Verification(location, inventory, on_progress)
     if only is None:
-        verification.count_records()
+        verification.verify_metadata()
         files = {block_name(*key): size for key, size in inventory.blocks.items()}
         files |= {base_name(*key): size for key, size in inventory.bases.items()}
     else:
-        files = _files_of(manifests[0], inventory)
+        files = _checkpoint_file_sizes(manifests[0], inventory)
     if deep:
-        verification.read(files)
+        verification.verify_files(files)
     for manifest in manifests:
-        for name in inventory.missing(manifest):
+        for name in inventory.missing_files(manifest):
             verification.problems.setdefault(name, "is missing")
-    for name in {name for manifest in manifests for name in retired_in(manifest.positions)}:
+    for name in {name for manifest in manifests for name in retired_files(manifest.positions)}:
         verification.check_retired(name)
-    needed = {name for manifest in manifests for name in names_of(manifest)}
+    needed = {name for manifest in manifests for name in manifest_file_names(manifest)}
     return StoreVerification(
         url=location.url,
         files=verification.files,
@@ -129,7 +129,7 @@ def verify(
         ),
         checkpoints=tuple(verification.state_of(manifest) for manifest in manifests),
         orphans=tuple(sorted(files.keys() - needed)),
-        strangers=tuple(_strangers(location)) if only is None else (),
+        strangers=tuple(_unrecognized_files(location)) if only is None else (),
     )
 
 
@@ -145,7 +145,7 @@ class _Verification:
     problems: dict[str, str] = field(default_factory=dict)
     follows: dict[tuple[int, Cursor], Cursor] = field(default_factory=dict)
 
-    def count_records(self) -> None:
+    def verify_metadata(self) -> None:
         """Verify the store's metadata files, and record any errors in its manifests and named snapshots."""
         self.problems |= self.inventory.faults
         for info in (
@@ -155,18 +155,18 @@ class _Verification:
             self.files += 1
             self.bytes += info.size
         for info in self.location.list(LEASES):
-            if fencing_token_of(info.name) is not None:
-                self._record(info.name, partial(check_lease_file, self.location, info.name))
+            if parse_fencing_token(info.name) is not None:
+                self._run_check(info.name, partial(check_lease_file, self.location, info.name))
                 self.bytes += info.size
-        self._record(IDENTITY, self._check_identity)
-        self._record(DEFINITION, partial(read_definition, self.location))
-        self._record(SERVING, partial(check_serving_record, self.location))
+        self._run_check(IDENTITY, self._check_identity)
+        self._run_check(DEFINITION, partial(read_definition, self.location))
+        self._run_check(SERVING, partial(check_serving_record, self.location))
 
-    def read(self, files: dict[str, int]) -> None:
+    def verify_files(self, files: dict[str, int]) -> None:
         """Read and verify base snapshots and incremental change files. `files` maps names to sizes."""
         done, total = 0, sum(files.values())
         for name, size in sorted(files.items()):
-            self._record(name, partial(self._read_one, name))
+            self._run_check(name, partial(self._read_data_file, name))
             done += size
             self.bytes += size
             if self.on_progress is not None:
@@ -175,35 +175,35 @@ class _Verification:
     def check_retired(self, name: str) -> None:
         if name not in {info.name for info in self.location.list(RETIRED)}:
             self.problems[name] = "is missing"
-        self._record(name, partial(with_retired, self.location, {name: 0}))
+        self._run_check(name, partial(load_retired, self.location, {name: 0}))
 
     def state_of(self, manifest: Manifest) -> CheckpointState:
         """Return one checkpoint's result, given the problems found."""
         faults = [
             FileProblem(name, self.problems[name])
-            for name in names_of(manifest)
+            for name in manifest_file_names(manifest)
             if name in self.problems
         ]
         # A block that does not follow its predecessor is intact, but useless in this chain.
-        faults += [problem for chain in manifest.shards for problem in self._out_of_order(chain)]
+        faults += [problem for chain in manifest.shards for problem in self._order_problems(chain)]
         damaged = {*self.problems, *(problem.name for problem in faults)}
-        whole = not faults or self.inventory.chain_without(manifest, damaged) is not None
-        whole &= damaged.isdisjoint(retired_in(manifest.positions))
+        whole = not faults or self.inventory.manifest_without(manifest, damaged) is not None
+        whole &= damaged.isdisjoint(retired_files(manifest.positions))
         return CheckpointState(manifest.at, whole, tuple(faults))
 
-    def _read_one(self, name: str) -> None:
+    def _read_data_file(self, name: str) -> None:
         # Imported here: numpy is slow to import.
         from trilith.ps.store.base_reader import BaseReader
         from trilith.ps.store.block_file import read_block
 
-        shard, at = shard_of(name), cursor_of(name)
+        shard, at = parse_shard_number(name), parse_cursor(name)
         if shard is None or at is None:
             raise CorruptFileError(
                 name,
                 "is not named like a checkpoint data file (a base snapshot or a block of changes)",
             )
         if name.startswith(BLOCKS):
-            self.follows[shard, at] = read_block(self.location, shard, at).follows
+            self.follows[shard, at] = read_block(self.location, shard, at).previous_cursor
         else:
             BaseReader(self.location, shard, at).verify()
 
@@ -211,7 +211,7 @@ class _Verification:
         if read_identity(self.location) is None:
             raise FileMissingError(self.location.url, IDENTITY)
 
-    def _record(self, name: str, check: Callable[[], object]) -> None:
+    def _run_check(self, name: str, check: Callable[[], object]) -> None:
         try:
             check()
         except CorruptFileError as error:
@@ -222,10 +222,10 @@ class _Verification:
             return  # pruned since the listing; reported if a checkpoint needs it
         self.files += 1
 
-    def _out_of_order(self, chain: ShardChain) -> list[FileProblem]:
+    def _order_problems(self, chain: ShardChain) -> list[FileProblem]:
         found = []
         for before, at in zip(
-            (chain.base, *map(version_of, chain.blocks)), chain.blocks, strict=False
+            (chain.base, *map(end_version, chain.blocks)), chain.blocks, strict=False
         ):
             follows = self.follows.get((chain.shard, at))
             if follows is None or follows == before or (before is None and follows.epoch == 0):
@@ -241,7 +241,7 @@ class _Verification:
         return found
 
 
-def _files_of(manifest: Manifest, inventory: Inventory) -> dict[str, int]:
+def _checkpoint_file_sizes(manifest: Manifest, inventory: Inventory) -> dict[str, int]:
     sizes: dict[str, int] = {}
     for chain in manifest.shards:
         for at in chain.blocks:
@@ -252,5 +252,5 @@ def _files_of(manifest: Manifest, inventory: Inventory) -> dict[str, int]:
     return sizes
 
 
-def _strangers(location: Location) -> list[str]:
+def _unrecognized_files(location: Location) -> list[str]:
     return [info.name for info in location.list() if not is_store_file(info.name)]

@@ -30,8 +30,10 @@ def read_shard_pieces(
     head = None
     if reader.base is not None:
         head = reader.base.header
-        yield from (rows_piece(first, {name: rows}) for name, rows in reader.base.rows(*buckets))
-    for block, pieces in reader.pieces():
+        yield from (
+            rows_piece(first, {name: rows}) for name, rows in reader.base.read_rows(*buckets)
+        )
+    for block, pieces in reader.iter_pieces():
         head = fold_onto_base(head, block)
         yield from (rows_piece(first, {name: rows}) for name, rows in pieces)
     assert head is not None  # noqa: S101  # a chain that leads somewhere has a file

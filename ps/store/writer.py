@@ -11,7 +11,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.store.inventory import blocks_added
 from trilith.ps.store.manifest import Manifest, ShardChain, Skips, encode_manifest
 from trilith.ps.store.names import manifest_name
-from trilith.ps.stream import oldest
+from trilith.ps.stream import min_positions
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -67,11 +67,11 @@ class StoreWriter:
         self._description = description
         # The checkpoint files from which each shard would currently be restored.
         self.chains = tuple(chains)
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         self._clock = clock
-        self._last = restored
+        self._last_manifest = restored
 
-    def check(self) -> None:
+    def check_lease(self) -> None:
         """Raise FencedError if another writer has since taken over the checkpoint store's lock."""
         self._lease.check()
 
@@ -85,27 +85,27 @@ class StoreWriter:
         A crash before step 3 leaves unreferenced files, which pruning deletes. A shard without a new file
         keeps its old ones. Raises FencedError, StoreUnavailableError, or StoreError if the files leave a gap.
         """
-        with self._changing:
-            chains = self._extended(written.headers)
+        with self._lock:
+            chains = self._extend_chains(written.headers)
             self._lease.renew()  # 1
             self._lease.check()  # 2
-            manifest = self._manifest_of(chains, written)
+            manifest = self._build_manifest(chains, written)
             self._location.write(manifest_name(manifest.at), [encode_manifest(manifest)])  # 3
             self.chains = chains
-            self._last = manifest
+            self._last_manifest = manifest
             return manifest
 
-    def adopt_bases(self, bases: Mapping[int, Cursor]) -> None:
+    def use_base_snapshots(self, bases: Mapping[int, Cursor]) -> None:
         """Make future checkpoints build on these newly written base snapshots."""
-        with self._changing:
+        with self._lock:
             self.chains = tuple(
-                _from_base(chain, bases[chain.shard]) if chain.shard in bases else chain
+                _rebase_chain(chain, bases[chain.shard]) if chain.shard in bases else chain
                 for chain in self.chains
             )
 
-    def adopt_merged(self, before: ShardChain, blocks: tuple[Cursor, ...]) -> None:
+    def use_merged_blocks(self, before: ShardChain, blocks: tuple[Cursor, ...]) -> None:
         """Make future checkpoints list `blocks` in place of those of `before`, if they still continue it."""
-        with self._changing:
+        with self._lock:
             self.chains = tuple(
                 replace(chain, blocks=blocks + added)
                 if chain.shard == before.shard
@@ -116,10 +116,10 @@ class StoreWriter:
 
     def replace_chains(self, chains: Sequence[ShardChain]) -> None:
         """Set the files that future checkpoints build on, after a restore, rollback or resharding."""
-        with self._changing:
+        with self._lock:
             self.chains = tuple(chains)
 
-    def _extended(self, blocks: Mapping[int, Block]) -> tuple[ShardChain, ...]:
+    def _extend_chains(self, blocks: Mapping[int, Block]) -> tuple[ShardChain, ...]:
         unknown = blocks.keys() - {chain.shard for chain in self.chains}
         if unknown:
             raise StoreError(
@@ -132,27 +132,29 @@ class StoreWriter:
             if block is None:
                 extended.append(chain)
                 continue
-            if block.follows != chain.cursor:
+            if block.previous_cursor != chain.cursor:
                 raise StoreError(
                     f"cannot commit model version {block.epoch} of shard {block.shard}: its changes "
-                    f"build on {block.follows}, but the store is at {chain.cursor}"
+                    f"build on {block.previous_cursor}, but the store is at {chain.cursor}"
                 )
             blocks_after = (*chain.blocks, block.cursor)
             extended.append(replace(chain, blocks=blocks_after, positions=dict(block.positions)))
         return tuple(extended)
 
-    def _manifest_of(self, chains: tuple[ShardChain, ...], written: WrittenEpoch) -> Manifest:
+    def _build_manifest(self, chains: tuple[ShardChain, ...], written: WrittenEpoch) -> Manifest:
         headers = written.headers.values()
-        positions = oldest(chain.positions for chain in chains)
+        positions = min_positions(chain.positions for chain in chains)
         epochs = [written.at, *(header.epoch for header in headers)]
         clocks = [header.event_ts_us for header in headers]
-        if len(headers) < len(chains) and self._last is not None:
+        if len(headers) < len(chains) and self._last_manifest is not None:
             clocks.append(
-                self._last.event_ts_us if written.event_ts_us is None else written.event_ts_us
+                self._last_manifest.event_ts_us
+                if written.event_ts_us is None
+                else written.event_ts_us
             )
         worker = written.worker
         if worker is None:
-            worker = b"" if self._last is None else self._last.worker
+            worker = b"" if self._last_manifest is None else self._last_manifest.worker
         return Manifest(
             at=Cursor(max(epochs), self._lease.fencing_token),
             model=self._model,
@@ -173,7 +175,7 @@ class StoreWriter:
         )
 
 
-def _from_base(chain: ShardChain, base: Cursor) -> ShardChain:
+def _rebase_chain(chain: ShardChain, base: Cursor) -> ShardChain:
     """Return a shard's file list, with a base snapshot replacing all files up to model version `base`."""
     if base not in chain.blocks:
         return chain

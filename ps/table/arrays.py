@@ -49,7 +49,7 @@ def reserve_arrays(stride: int, capacity_rows: int) -> TableArrays:
     )
 
 
-def for_reading(arrays: TableArrays) -> ReadArrays:
+def to_read_arrays(arrays: TableArrays) -> ReadArrays:
     """Return the subset of a table's arrays that readers need."""
     return ReadArrays(
         words=arrays.words,
@@ -66,7 +66,7 @@ def output_bytes(rows: int, layout: RowLayout) -> tuple[int, int, int, int]:
     return 8 * rows, 4 * rows * layout.width, 4 * rows * layout.state_width, 4 * rows
 
 
-def with_room(
+def with_output_buffers(
     arrays: TableArrays, rows: int, layout: RowLayout, memory: RecycledMemory | None = None
 ) -> TableArrays:
     """Return the table's arrays with new output buffers for copying out `rows` rows."""
@@ -74,7 +74,7 @@ def with_room(
     if memory is None:
         fids, weights, state, seen_s = (np.empty(size, dtype=np.uint8) for size in sizes)
     else:
-        fids, weights, state, seen_s = np.split(memory.lend(sum(sizes)), np.cumsum(sizes[:-1]))
+        fids, weights, state, seen_s = np.split(memory.allocate(sum(sizes)), np.cumsum(sizes[:-1]))
     return arrays._replace(
         out_fids=fids.view(np.uint64),
         out_seen_s=seen_s.view(np.uint32),
@@ -83,7 +83,7 @@ def with_room(
     )
 
 
-def columns(arrays: TableArrays, layout: RowLayout, removed: U64) -> TableDelta:
+def output_as_delta(arrays: TableArrays, layout: RowLayout, removed: U64) -> TableDelta:
     """Return the rows in the table's output buffers as a read-only TableDelta."""
     rows = arrays.out_fids.size
     change = TableDelta(

@@ -24,40 +24,42 @@ class MemoryBudget:
     def __init__(self, tables: Iterable[Table], limit_bytes: int | None, *, evicts: bool) -> None:
         self.limit_bytes, self._evicts = limit_bytes, evicts
         self._row_bytes = {table: row_bytes(table.spec) for table in tables}
-        self._most_rows: dict[Table, int] = {}
+        self._max_rows: dict[Table, int] = {}
         capped = [t for t in self._row_bytes if getattr(t.spec.rule, "is_capped", False)]
-        self._evicting = [t.rows for t in self._row_bytes if t in capped or self._may_evict(t)]
+        self._evictable_rows = [
+            t.rows for t in self._row_bytes if t in capped or self._may_evict(t)
+        ]
 
     @property
-    def fill(self) -> float:
+    def used_fraction(self) -> float:
         """The share of the limit in use. Freed rows count, because only their own table can reuse them."""
         if self.limit_bytes is None:
             return 0.0
         total, addresses = 0, 0.0
         for table, size in self._row_bytes.items():
-            total += (used := table.rows.used) * size
+            total += (used := table.rows.used_rows) * size
             if table.spec.capacity_rows is None:
                 addresses = max(addresses, used / (_USABLE * table.rows.capacity_rows))
         return max(total / self.limit_bytes, addresses)
 
     def before_push(self) -> None:
         """Decide which tables refuse the new IDs of the next push."""
-        for rows in self._evicting:
+        for rows in self._evictable_rows:
             if rows.unranked:
-                rows.rank_loaded()
+                rows.stamp_loaded_rows()
             rows.next_epoch()
-        if self.limit_bytes and not self._most_rows and self.fill >= 1:
+        if self.limit_bytes and not self._max_rows and self.used_fraction >= 1:
             for table, size in self._row_bytes.items():
                 # Names come and go with their embeddings.
                 if not isinstance(table.spec.rule, AttachToEmbedding):
                     small = _SMALL_TABLE * min(self.limit_bytes / size, table.rows.capacity_rows)
-                    self._most_rows[table] = max(table.rows.used, int(small))
-        for table, most in self._most_rows.items():
+                    self._max_rows[table] = max(table.rows.used_rows, int(small))
+        for table, most in self._max_rows.items():
             table.rows.is_closed = len(table) >= most and not self._may_evict(table)
 
     def after_push(self) -> None:
         """Evict as many rows as the push has added beyond the limit."""
-        for table, most in self._most_rows.items():
+        for table, most in self._max_rows.items():
             if len(table) > most and self._may_evict(table):
                 table.rows.evict(len(table) - most)
 

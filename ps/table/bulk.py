@@ -20,21 +20,21 @@ if TYPE_CHECKING:
 _NO_STATE: F32 = np.empty(0, dtype=np.float32)
 
 
-def check_change(rows: TableRows, change: TableDelta) -> None:
+def check_delta(rows: TableRows, change: TableDelta) -> None:
     as_fids(change.removed)
     state = change.state if rows.with_state else np.empty((change.fids.size, 0), np.float32)
     check_rows(rows.spec.name, rows.layout, change.fids, change.weights, state, change.last_seen_s)
 
 
-def apply(rows: TableRows, change: TableDelta) -> None:
-    check_change(rows, change)
+def apply_delta(rows: TableRows, change: TableDelta) -> None:
+    check_delta(rows, change)
     rows.remove(change.removed)
     state = change.state if rows.with_state else _NO_STATE
     upsert(rows, change.fids, change.weights, state, change.last_seen_s)
 
 
-def load(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
-    check_change(rows, change)
+def load_delta(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
+    check_delta(rows, change)
     counters = rows.arrays.counters
     listed = int(counters[index.REMOVED])
     rows.remove(change.removed)
@@ -42,11 +42,11 @@ def load(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
     state = change.state if rows.with_state else _NO_STATE
     if not fresh:
         upsert(rows, change.fids, change.weights, state, change.last_seen_s, mark=False)
-        counters[index.REMOVED], rows.unranked = listed, rows.used
+        counters[index.REMOVED], rows.unranked = listed, rows.used_rows
         return
     if len(rows) + change.fids.size > rows.capacity_rows:
         raise TableFullError(rows.spec.name, rows.capacity_rows)
-    delta.load_new(
+    delta.insert_new_rows(
         rows.arrays,
         rows.layout,
         as_fids(change.fids),
@@ -55,7 +55,7 @@ def load(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
         for_kernel(state).reshape(-1),
         scratch()[0],
     )
-    rows.unranked = rows.used
+    rows.unranked = rows.used_rows
 
 
 def upsert(
@@ -68,7 +68,7 @@ def upsert(
     fids = as_fids(fids)
     rows.make_room(fids)
     mixed, found = scratch()
-    delta.upsert(
+    delta.upsert_rows(
         rows.arrays,
         rows.layout,
         fids,

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def check_gradients(spec: TableSpec, gradients: RowGradients, *, with_state: bool = False) -> None:
     """Raise ShapeError if gradients have the wrong shape or dtype for the table."""
     n, width = gradients.fids.size, spec.width + (spec.state_width if with_state else 0)
-    if spec.is_state:
+    if spec.is_state_table:
         raise ShapeError(f"table {spec.name!r} is a state table and takes no gradients")
     if gradients.fids.dtype != UINT64 or gradients.fids.ndim != 1:
         raise ShapeError(f"table {spec.name!r}: feature IDs must be uint64[n]")
@@ -43,7 +43,7 @@ def check_update(spec: TableSpec, update: StateUpdate) -> None:
     shape = (as_fids(update.fids).size, spec.update_width)
     if isinstance(spec.rule, AttachToEmbedding) and update.rows.shape[1:] == (spec.width + 1,):
         shape = (shape[0], spec.width + 1)
-    if not spec.is_state:
+    if not spec.is_state_table:
         if update.rows.shape != (shape[0], 0):
             raise ShapeError(
                 f"table {spec.name!r} is an embedding table and takes no state updates"

@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.base.arrays import for_kernel
 from trilith.ps.kernels import logistic, lookup
-from trilith.ps.kernels.example_rows import RECENT, room_for_rows
+from trilith.ps.kernels.example_rows import RECENT, row_scratch_length
 from trilith.ps.kernels.examples import COLUMNS, learn_examples
 from trilith.ps.kernels.lanes import LANES
 from trilith.ps.table.arrays import as_fids
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.ps.messages import ExamplePush
     from trilith.ps.table.rows import TableRows
 
-    # A result of DenseStore.lend().
+    # A result of DenseStore.kernel_args().
     Lent = tuple[DenseSpec, F32, F32]
 
 _NO_VALUES: F32 = np.empty(0, dtype=np.float32)
@@ -43,7 +43,7 @@ class KalmanState(NamedTuple):
 NO_KALMAN_STATE = KalmanState(_NO_VALUES, _NO_VALUES, 1.0)
 
 
-class Placed(NamedTuple):
+class PlacedRows(NamedTuple):
     """Rows that are ready for training. The row of fids[i] begins at words[places[i] * layout.stride]."""
 
     words: F32
@@ -51,7 +51,7 @@ class Placed(NamedTuple):
     places: I64
 
 
-def learn_filtered(
+def train_kalman(
     rows: TableRows,
     examples: ExamplePush,
     variable: Lent,
@@ -59,38 +59,38 @@ def learn_filtered(
     *,
     now_s: int,
     salt: int,
-    placed: Placed | None = None,
+    placed: PlacedRows | None = None,
 ) -> F32:
-    """Train on examples one at a time with the Kalman optimizer. See Table.learn_examples.
+    """Train on examples one at a time with the Kalman optimizer. See Table.train_examples.
 
     placed: The rows to train instead of those in `rows`, which then supplies only the settings.
     """
-    arguments, scored = filtered_arguments(rows, examples, variable, beside, now_s, salt, placed)
+    arguments, scored = kalman_arguments(rows, examples, variable, beside, now_s, salt, placed)
     learn_examples(*arguments)
     probabilities: F32 = arguments[-1]
     return probabilities[scored]
 
 
-def filtered_arguments(
+def kalman_arguments(
     rows: TableRows,
     examples: ExamplePush,
     variable: Lent,
     beside: KalmanState,
     now_s: int,
     salt: int,
-    placed: Placed | None = None,
+    placed: PlacedRows | None = None,
 ) -> tuple[list[Any], I64 | slice]:
     """Return the arguments of the Kalman kernel, and where the last of them gets each example's prediction."""
     spec, words, hyper = variable
     fids = as_fids(examples.fids)
     fields, dim = examples.fields, rows.layout.width - 1
-    longest = _longest(examples)
+    longest = _max_example_length(examples)
     order = slate_steps(examples.slates, examples.offsets)
     probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
     if placed is None:
         table = rows.arrays, rows.layout
-        removed = rows.room_for_removals(rows.most_removals(fids.size))
-        lookups = for_lookups(rows, room_for_rows(longest, order.longest))
+        removed = rows.reserve_removals(rows.max_removals(fids.size))
+        lookups = lookup_buffers(rows, row_scratch_length(longest, order.longest))
     else:
         table = rows.arrays._replace(words=placed.words), placed.layout
         removed, lookups = _NO_FIDS, (_NO_FIDS, _NO_FIDS, _NO_OFFSETS, placed.places)
@@ -102,13 +102,13 @@ def filtered_arguments(
         order.steps,
         order.ends,
         _NO_OFFSETS if examples.field_offsets is None else for_kernel(examples.field_offsets),
-        _given(examples.values),
+        _values_or_empty(examples.values),
         fields,
         for_kernel(examples.inputs).reshape(-1),
         examples.loss,
         for_kernel(examples.labels),
-        _given(examples.importance),
-        _given(examples.logits),
+        _values_or_empty(examples.importance),
+        _values_or_empty(examples.logits),
         words,
         spec.optimizer.kind,
         hyper,
@@ -131,7 +131,7 @@ def filtered_arguments(
     return arguments, order.scored
 
 
-def learn_stepwise(
+def train_single_weight_rows(
     rows: TableRows,
     examples: ExamplePush,
     variable: Lent,
@@ -146,7 +146,7 @@ def learn_stepwise(
     """
     spec, words, hyper = variable
     fids = as_fids(examples.fids)
-    longest = _longest(examples)
+    longest = _max_example_length(examples)
     order = slate_steps(examples.slates, examples.offsets)
     probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
     logistic.learn_logistic(
@@ -157,12 +157,12 @@ def learn_stepwise(
         for_kernel(examples.offsets),
         order.steps,
         order.ends,
-        _given(examples.values),
+        _values_or_empty(examples.values),
         for_kernel(examples.inputs).reshape(-1),
         examples.loss,
         for_kernel(examples.labels),
-        _given(examples.importance),
-        _given(examples.logits),
+        _values_or_empty(examples.importance),
+        _values_or_empty(examples.logits),
         words,
         spec.optimizer.kind,
         hyper,
@@ -171,8 +171,8 @@ def learn_stepwise(
         np.uint64(salt),
         rows.epoch,
         rows.capacity_rows,
-        rows.room_for_removals(rows.most_removals(fids.size)),
-        *for_lookups(rows, room_for_rows(longest, order.longest)),
+        rows.reserve_removals(rows.max_removals(fids.size)),
+        *lookup_buffers(rows, row_scratch_length(longest, order.longest)),
         np.empty(logistic.COLUMNS * (longest + LANES), dtype=np.float32),
         side_by_side,
         probabilities,
@@ -180,7 +180,7 @@ def learn_stepwise(
     return probabilities[order.scored]
 
 
-def for_lookups(rows: TableRows, room: int) -> tuple[U64, U64, I64, I64]:
+def lookup_buffers(rows: TableRows, room: int) -> tuple[U64, U64, I64, I64]:
     """Return the arrays `recent`, `mixed`, `found` and `rows` of ps.kernels.example_rows."""
     if rows.recent is None:
         rows.recent = np.zeros(RECENT, dtype=np.uint64)
@@ -188,9 +188,9 @@ def for_lookups(rows: TableRows, room: int) -> tuple[U64, U64, I64, I64]:
     return rows.recent, mixed, np.empty(lookup.FOUND, np.int64), np.empty(room, np.int64)
 
 
-def _longest(examples: ExamplePush) -> int:
+def _max_example_length(examples: ExamplePush) -> int:
     return int(np.diff(examples.offsets).max(initial=0))
 
 
-def _given(values: F32 | None) -> F32:
+def _values_or_empty(values: F32 | None) -> F32:
     return _NO_VALUES if values is None else for_kernel(values)

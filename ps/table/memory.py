@@ -12,9 +12,9 @@ import numpy as np
 from trilith.base.errors import SpecError
 from trilith.base.machine import address_space_limit, mapped_bytes
 from trilith.base.system import (
-    anonymous_memory,
     commit_pages,
     discard_pages,
+    map_anonymous_memory,
     physical_memory_bytes,
     prefer_huge_pages,
 )
@@ -59,13 +59,13 @@ def reserved_rows(spec: TableSpec, each_bytes: int | None = None) -> int:
     size = min(physical_memory_bytes(), (_ADDRESS_POOL_BYTES - mapped_bytes()) // _TABLES)
     rows = max(size, _LEAST_RESERVED_BYTES) // (each_bytes or row_bytes(spec))
     rows = min(rows, MAX_CAPACITY_ROWS - 2)  # a replica needs two spare row numbers
-    if (share := table_bytes()) is None:
+    if (share := address_space_per_table()) is None:
         return rows
     return min(rows, share // (4 * (spec.width + spec.state_width) + _ROW_OVERHEAD_BYTES))
 
 
 @cache
-def table_bytes() -> int | None:
+def address_space_per_table() -> int | None:
     """Return each table's share of the address space, or None if that is unlimited."""
     if (limit := address_space_limit()) is None:
         return None
@@ -84,7 +84,7 @@ def reserve(size_bytes: int, *, huge_pages: bool = True) -> U8:
     rounded = -(-max(size_bytes, 1) // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
     try:
         # Map one extra huge page, so that the array can be aligned to one.
-        mapping = anonymous_memory(rounded + HUGE_PAGE_BYTES)
+        mapping = map_anonymous_memory(rounded + HUGE_PAGE_BYTES)
     except (OSError, ValueError, OverflowError) as error:
         raise SpecError(
             f"cannot reserve {rounded:,} bytes of address space ({error}); lower capacity_rows or raise ulimit -v"
@@ -96,7 +96,7 @@ def reserve(size_bytes: int, *, huge_pages: bool = True) -> U8:
     return whole[start : start + rounded]
 
 
-def commit(memory: npt.NDArray[Any], size_bytes: int) -> None:
+def populate_pages(memory: npt.NDArray[Any], size_bytes: int) -> None:
     """Allocate physical pages for the first size_bytes of reserved memory, if the system supports it.
 
     The contents do not change, so another thread may write to the memory at the same time.

@@ -23,8 +23,10 @@ def slot_policies(spec: TableSpec, seed: int, admission: AdmissionFilter) -> Slo
         slot_policy[policy.slot] = known.setdefault(key, len(known))
     hypers = [
         np.zeros(HYPER_WIDTH, np.float32)
-        if spec.is_state
-        else (spec.optimizer if rate is None else spec.optimizer.with_learning_rate(rate)).hyper()
+        if spec.is_state_table
+        else (
+            spec.optimizer if rate is None else spec.optimizer.with_learning_rate(rate)
+        ).hyperparameters()
         for _, rate in known
     ]
     return SlotPolicies(
@@ -32,7 +34,7 @@ def slot_policies(spec: TableSpec, seed: int, admission: AdmissionFilter) -> Slo
         np.array([NEVER_S if ttl_s is None else ttl_s for ttl_s, _ in known], dtype=np.int64),
         int(spec.expires),
         np.concatenate(hypers),
-        0 if spec.is_state else spec.optimizer.kind,
+        0 if spec.is_state_table else spec.optimizer.kind,
         spec.initializer.code,
         spec.initializer.leading_zeros,
         np.float32(spec.initializer.scale),

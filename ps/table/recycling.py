@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.table.memory import commit, release_pages, reserve, table_bytes
+from trilith.ps.table.memory import address_space_per_table, populate_pages, release_pages, reserve
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U8
@@ -41,32 +41,32 @@ class RecycledMemory:
         self._spare: deque[U8] = deque(maxlen=_SPARE_PIECES)
         self._last_bytes = 0, 0
 
-    def lend(self, size_bytes: int) -> U8:
+    def allocate(self, size_bytes: int) -> U8:
         """Return an uninitialized uint8[size_bytes] array, which goes back to the pool when freed."""
         self._last_bytes = self._last_bytes[1], size_bytes
         if max(self._last_bytes) < LEAST_BYTES:
             self._spare.clear()
         if size_bytes < LEAST_BYTES:
             return np.empty(size_bytes, dtype=np.uint8)
-        piece = self._piece(size_bytes)
+        piece = self._acquire_buffer(size_bytes)
         release_pages(piece, int(size_bytes * _MOST_SURPLUS))
         # Create a new base array per loan, so that views reference it rather than the pooled piece.
         root = np.frombuffer(piece.data, dtype=np.uint8, count=size_bytes)
         weakref.finalize(root, self._spare.append, piece).atexit = False
         return root
 
-    def stock(self, known_bytes: int = 0) -> None:
-        """Prepare a buffer for the next lend() call. This is slow, but thread-safe.
+    def preallocate(self, known_bytes: int = 0) -> None:
+        """Prepare a buffer for the next allocate() call. This is slow, but thread-safe.
 
         known_bytes: The size that the call would request now. Recent calls may suggest a larger one.
         """
         size_bytes = int(max(min(self._last_bytes) * _HEADROOM, known_bytes * _GROWTH))
         if size_bytes >= LEAST_BYTES:
-            piece = self._piece(size_bytes)
-            commit(piece, size_bytes)
+            piece = self._acquire_buffer(size_bytes)
+            populate_pages(piece, size_bytes)
             self._spare.appendleft(piece)
 
-    def _piece(self, size_bytes: int) -> U8:
+    def _acquire_buffer(self, size_bytes: int) -> U8:
         for _ in range(len(self._spare)):
             try:
                 piece = self._spare.popleft()
@@ -74,4 +74,4 @@ class RecycledMemory:
                 break
             if size_bytes <= piece.size:
                 return piece
-        return reserve(size_bytes * (_ADDRESSES if table_bytes() is None else 1))
+        return reserve(size_bytes * (_ADDRESSES if address_space_per_table() is None else 1))

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.base.errors import TableFullError
-from trilith.base.jit.direct import resolved_once
+from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.kernels import admit, delta, expire, index, layout, sketch
-from trilith.ps.table.arrays import as_fids, for_reading, reserve_arrays
-from trilith.ps.table.memory import commit, reserved_rows
+from trilith.ps.table.arrays import as_fids, reserve_arrays, to_read_arrays
+from trilith.ps.table.memory import populate_pages, reserved_rows
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -28,11 +28,11 @@ _LAST_SECOND = (1 << 32) - 1
 _ONE, _LAST_EPOCH = np.uint32(1), int(layout.FREE_EPOCH) - 1
 # The rows sampled per eviction, so that evicted rows are among the oldest 6 %.
 _SAMPLED = 16
-# rank_loaded() reads this many words per call, which takes a few milliseconds, and gives stamps up to _TOP_RANK.
+# stamp_loaded_rows() reads this many words per call, which takes a few milliseconds, and gives stamps up to _TOP_RANK.
 _RANKED_WORDS, _TOP_RANK = 1 << 20, np.uint32(1 << 16)
 # Admission arrays that give every slot the probability 0.
 _ALL_SLOTS, _NEVER = np.ones(1 << 16, np.uint8), np.array([0, 0, admit.ADMIT_WITH_PROBABILITY, 0.0])
-_expire = resolved_once(expire.expire)
+_expire = bypass_dispatch(expire.sweep_expired_rows)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ class TableRows:
             spec.width, spec.state_width if with_state else 0, expires=spec.expires
         )
         self.arrays = reserve_arrays(self.layout.stride, self.capacity_rows)
-        self.reading = for_reading(self.arrays)
+        self.reading = to_read_arrays(self.arrays)
         self.removed: U64 = np.empty(_FIRST_REMOVALS, dtype=np.uint64)
         self.epoch = np.uint32(1)
         self.recent: U64 | None = None
@@ -100,9 +100,9 @@ class TableRows:
     def __len__(self) -> int:
         return self.arrays.counters.item(index.LIVE)
 
-    def image(self) -> RowsImage:
+    def memory_views(self) -> RowsImage:
         """Return views of the memory in use. No model update may be in progress."""
-        return RowsImage(self.arrays.counters, self._parts(), self.removed_fids(), self.epoch)
+        return RowsImage(self.arrays.counters, self._used_views(), self.removed_fids(), self.epoch)
 
     def restore(self, image: RowsImage) -> None:
         """Copy an image into a new table with the same spec. Rows keep their numbers, so eviction repeats."""
@@ -114,26 +114,26 @@ class TableRows:
         *_, clock, _ = image.parts
         self.arrays.counters[:], self.policies.admit_clock[:] = image.counters, clock
         self.arrays.counters[index.STASH_AT] = stash_at
-        for part, saved in zip(self._parts(), image.parts, strict=True):
+        for part, saved in zip(self._used_views(), image.parts, strict=True):
             part[:] = saved
-        self.room_for_removals(0)[: image.removed.size] = image.removed
-        self.epoch, self.unranked = image.epoch, self.used
+        self.reserve_removals(0)[: image.removed.size] = image.removed
+        self.epoch, self.unranked = image.epoch, self.used_rows
 
-    def _parts(self) -> list[npt.NDArray[Any]]:
+    def _used_views(self) -> list[npt.NDArray[Any]]:
         arrays, counters = self.arrays, self.arrays.counters
         lines = self.policies.admit_clock[sketch.LINE_MASK] + 1
         return [
-            arrays.meta[: self.used * self.layout.stride],
+            arrays.meta[: self.used_rows * self.layout.stride],
             arrays.rows[: counters[index.N_LINES] * index.ROWS_PER_LINE],
             arrays.rows[counters[index.STASH_AT] :][: counters[index.STASHED]],
-            arrays.touched[: -(-self.used // 64)],
+            arrays.touched[: -(-self.used_rows // 64)],
             self.policies.admit_cells[: lines * sketch.LINE_BYTES],
             self.policies.admit_clock,
             self.policies.admit_changed,
         ]
 
     @property
-    def used(self) -> int:
+    def used_rows(self) -> int:
         """The number of row positions that have ever been used, which form a prefix of the memory."""
         return self.arrays.counters.item(index.NEXT_ROW)
 
@@ -155,12 +155,12 @@ class TableRows:
         """
         if self.epoch == _LAST_EPOCH:
             at = self.layout
-            stamps = self.arrays.meta[at.epoch_at : self.used * at.stride : at.stride]
+            stamps = self.arrays.meta[at.epoch_at : self.used_rows * at.stride : at.stride]
             stamps[stamps != layout.FREE_EPOCH] >>= 1
             self.epoch = np.uint32(_LAST_EPOCH >> 1)
         self.epoch += _ONE
 
-    def rank_loaded(self) -> None:
+    def stamp_loaded_rows(self) -> None:
         """Stamp some more loaded rows by the data that they hold, because a checkpoint stores no stamps."""
         at, end = self.layout, self.unranked
         self.unranked = max(end - 1 - _RANKED_WORDS // at.stride, 0)
@@ -181,14 +181,14 @@ class TableRows:
         delta.contains(self.reading, self.layout, self.policies, fids, clock_s, present)
         return present
 
-    def count_overdue(self, clock_s: int) -> int:
+    def count_expired(self, clock_s: int) -> int:
         """Count the rows that have expired by clock_s but are not yet freed."""
         if not self.policies.expires:
             return 0
-        return int(expire.count_overdue(self.arrays, self.layout, self.policies, clock_s))
+        return int(expire.count_expired(self.arrays, self.layout, self.policies, clock_s))
 
     def inspect(self, fid: int) -> Row | None:
-        at = delta.row_of(self.reading, self.layout, self.policies, np.uint64(fid))
+        at = delta.find_live_row(self.reading, self.layout, self.policies, np.uint64(fid))
         if at < 0:
             return None
         base = at * self.layout.stride
@@ -205,7 +205,7 @@ class TableRows:
         if not self.policies.expires:
             return 0
         expired = int(self.arrays.counters[index.EXPIRED])
-        room = self.room_for_removals(min(budget_rows, self.used))
+        room = self.reserve_removals(min(budget_rows, self.used_rows))
         _expire(self.arrays, self.layout, self.policies, int(budget_rows), room)
         if not self.with_state:
             self.arrays.counters[index.REMOVED] = 0
@@ -220,21 +220,21 @@ class TableRows:
             return 0
         missing = np.unique(fids[~self.contains(fids, clock_s)]).size
         excess = len(self) + missing - self.capacity_rows
-        if excess > 0 and excess > self.count_overdue(clock_s):
+        if excess > 0 and excess > self.count_expired(clock_s):
             raise TableFullError(self.spec.name, self.capacity_rows)
         return max(excess, 0)
 
     def make_room(self, fids: U64) -> None:
         """Free expired rows if the feature IDs would not fit otherwise. Raises TableFullError."""
         if self.excess_rows(fids, self.clock_s) > 0:
-            self.expire(self.used)
+            self.expire(self.used_rows)
 
     def remove(self, fids: U64) -> int:
         fids = as_fids(fids)
         if not fids.size:
             return 0
         before = len(self)
-        room = self.room_for_removals(fids.size)
+        room = self.reserve_removals(fids.size)
         expire.remove_rows(self.arrays, self.layout, fids, room)
         if not self.with_state:
             self.arrays.counters[index.REMOVED] = 0
@@ -246,7 +246,7 @@ class TableRows:
             return self.policies
         return self.policies._replace(admit_slot_policy=_ALL_SLOTS, admit_policies=_NEVER)
 
-    def accepted(self, fids: U64) -> Bool | slice:
+    def filter_writable(self, fids: U64) -> Bool | slice:
         """Return the index of the IDs that a state update may write, and count the others as refused."""
         if not self.is_closed:
             return slice(None)
@@ -259,9 +259,11 @@ class TableRows:
         at, counters, step = (
             self.layout,
             self.arrays.counters,
-            max(self.used // (_SAMPLED * count), 1),
+            max(self.used_rows // (_SAMPLED * count), 1),
         )
-        rows = np.arange(hash((counters.item(index.EVICTED), len(self))) % step, self.used, step)
+        rows = np.arange(
+            hash((counters.item(index.EVICTED), len(self))) % step, self.used_rows, step
+        )
         meta = self.arrays.meta
         rows = rows[meta[rows * at.stride + at.epoch_at] != layout.FREE_EPOCH]
         stamps, seen_s = (meta[rows * at.stride + word] for word in (at.epoch_at, at.last_seen_at))
@@ -269,11 +271,11 @@ class TableRows:
         oldest = np.lexsort((stamps, seen_s))[:count]
         counters[index.EVICTED] += self.remove(self.arrays.keys[rows[oldest] * (at.stride // 2)])
 
-    def most_removals(self, missing: Int) -> int:
+    def max_removals(self, missing: Int) -> int:
         """Return an upper bound on the rows that expire or are evicted when `missing` new rows are inserted."""
         return int(missing * (self.policies.expires + (self.spec.on_full == "evict")))
 
-    def room_for_removals(self, more: Int) -> U64:
+    def reserve_removals(self, more: Int) -> U64:
         """Return the array of removed feature IDs, grown to hold `more` further entries."""
         needed = int(self.arrays.counters[index.REMOVED]) + int(more)
         if needed > self.removed.size:
@@ -300,7 +302,7 @@ class TableRows:
         counters = self.arrays.counters
         if len(self) > 0:
             return
-        lines, low_mask = index.lines_for(min(count, self.capacity_rows))
+        lines, low_mask = index.index_size_for_rows(min(count, self.capacity_rows))
         if lines > counters[index.N_LINES]:
             counters[index.N_LINES] = lines
             counters[index.LOW_MASK] = low_mask
@@ -308,13 +310,13 @@ class TableRows:
     def commit_memory(self, count: int) -> None:
         """Allocate physical memory for this many rows in advance. Loading may run concurrently."""
         lines = int(self.arrays.counters[index.N_LINES])
-        commit(self.arrays.tags, lines * _LINE_BYTES)
+        populate_pages(self.arrays.tags, lines * _LINE_BYTES)
         count = min(count, self.capacity_rows)
-        commit(self.arrays.words, count * self.layout.stride * _WORD_BYTES)
+        populate_pages(self.arrays.words, count * self.layout.stride * _WORD_BYTES)
 
     @property
     def allocated_bytes(self) -> int:
         """The bytes used by all rows ever allocated, the index and the change bitmaps."""
         lines = int(self.arrays.counters[index.N_LINES])
-        rows_bytes = self.used * self.layout.stride * _WORD_BYTES
-        return rows_bytes + lines * _LINE_BYTES + self.used // 2
+        rows_bytes = self.used_rows * self.layout.stride * _WORD_BYTES
+        return rows_bytes + lines * _LINE_BYTES + self.used_rows // 2

@@ -10,7 +10,7 @@ import numpy as np
 
 from trilith.base.errors import SealInProgressError
 from trilith.ps.kernels import cut, delta, index
-from trilith.ps.table.arrays import columns, output_bytes, with_room
+from trilith.ps.table.arrays import output_as_delta, output_bytes, with_output_buffers
 from trilith.ps.table.recycling import RecycledMemory
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Sealing:
         # The fids removed in the epoch being sealed, or None if no epoch is being sealed.
         self._removed: U64 | None = None
 
-    def reject_while_sealing(self) -> None:
+    def check_not_sealing(self) -> None:
         """Raise SealInProgressError if the changed rows of the last model version are still being copied."""
         if self._removed is not None:
             raise SealInProgressError(
@@ -47,11 +47,13 @@ class Sealing:
             )
 
     def begin(self) -> None:
-        self.reject_while_sealing()
+        self.check_not_sealing()
         rows = self._rows
-        rows.arrays = with_room(rows.arrays, self._changed_rows(), rows.layout, self._memory)
+        rows.arrays = with_output_buffers(
+            rows.arrays, self._count_changed_rows(), rows.layout, self._memory
+        )
         self._removed = rows.drain_removals()
-        cut.freeze(rows.arrays)
+        cut.freeze_changed_rows(rows.arrays)
         rows.next_epoch()
 
     @property
@@ -59,7 +61,7 @@ class Sealing:
         return int(self._rows.arrays.counters[index.PENDING])
 
     def gather(self, budget_rows: int) -> bool:
-        cut.gather(self._rows.arrays, self._rows.layout, budget_rows)
+        cut.gather_snapshot_rows(self._rows.arrays, self._rows.layout, budget_rows)
         return self.pending_rows == 0
 
     def finish(self) -> TableDelta:
@@ -70,38 +72,40 @@ class Sealing:
                 if missing
                 else f"table {rows.spec.name!r} is not being sealed; call begin_seal() first"
             )
-        sealed = columns(rows.arrays, rows.layout, self._removed)
-        rows.arrays = with_room(rows.arrays, 0, rows.layout)
+        sealed = output_as_delta(rows.arrays, rows.layout, self._removed)
+        rows.arrays = with_output_buffers(rows.arrays, 0, rows.layout)
         self._removed = None
         return sealed
 
     def prepare(self) -> None:
-        self._memory.stock(sum(output_bytes(self._changed_rows(), self._rows.layout)))
+        self._memory.preallocate(sum(output_bytes(self._count_changed_rows(), self._rows.layout)))
 
-    def _changed_rows(self) -> int:
-        return int(delta.count_marks(self._rows.arrays.touched, _words_of(self._rows.used)))
+    def _count_changed_rows(self) -> int:
+        return int(
+            delta.count_marks(self._rows.arrays.touched, _bitmap_words(self._rows.used_rows))
+        )
 
-    def forget_changes(self) -> None:
-        self.reject_while_sealing()
+    def clear_changes(self) -> None:
+        self.check_not_sealing()
         rows = self._rows
         rows.drain_removals()
-        rows.arrays.touched[: _words_of(rows.used)] = 0
+        rows.arrays.touched[: _bitmap_words(rows.used_rows)] = 0
         rows.next_epoch()
 
 
 def export(rows: TableRows, *, with_overdue: bool) -> TableDelta:
-    marks = np.zeros(_words_of(rows.used), dtype=np.uint64)
+    marks = np.zeros(_bitmap_words(rows.used_rows), dtype=np.uint64)
     clock_s = 0 if with_overdue else rows.clock_s
     count = delta.mark_live(rows.arrays, rows.layout, rows.policies, clock_s, marks)
-    arrays = with_room(rows.arrays, int(count), rows.layout)
+    arrays = with_output_buffers(rows.arrays, int(count), rows.layout)
     cut.gather_marked(arrays, rows.layout, marks)
-    return columns(arrays, rows.layout, np.empty(0, dtype=np.uint64))
+    return output_as_delta(arrays, rows.layout, np.empty(0, dtype=np.uint64))
 
 
 def export_pieces(rows: TableRows) -> Iterator[TableDelta]:
     stride = rows.layout.stride
     step = 1 + _PIECE_WORDS // stride
-    for first in range(0, rows.used, step):
+    for first in range(0, rows.used_rows, step):
         # The kernels see a table that consists of only these rows.
         arrays, at = rows.arrays, first * stride
         part = copy(rows)
@@ -111,11 +115,11 @@ def export_pieces(rows: TableRows) -> Iterator[TableDelta]:
             keys=arrays.keys[at // 2 :],
             counters=arrays.counters.copy(),
         )
-        part.arrays.counters[index.NEXT_ROW] = min(step, rows.used - first)
+        part.arrays.counters[index.NEXT_ROW] = min(step, rows.used_rows - first)
         removed = rows.removed_fids()
         yield replace(export(part, with_overdue=True), removed=removed[~rows.contains(removed, 0)])
 
 
-def _words_of(rows: int) -> int:
+def _bitmap_words(rows: int) -> int:
     """Return the number of 64-bit words in a bitmap of this many rows."""
     return -(-rows // 64)

@@ -98,7 +98,7 @@ class TableSpec:
         return int(getattr(self.rule, "entry_width", self.width))
 
     @property
-    def is_state(self) -> bool:
+    def is_state_table(self) -> bool:
         """Whether this is a state table, whose rows are updated by a merge rule rather than by an optimizer."""
         return isinstance(self.rule, MergeRule)
 
@@ -117,7 +117,7 @@ class TableSpec:
     @property
     def state_width(self) -> int:
         """The number of floats of optimizer state per row."""
-        return 0 if self.is_state else self.optimizer.state_width(self.width)
+        return 0 if self.is_state_table else self.optimizer.state_width(self.width)
 
     @property
     def expires(self) -> bool:

@@ -9,7 +9,7 @@ import numpy as np
 
 from trilith.base.arrays import for_kernel
 from trilith.base.errors import SpecError
-from trilith.base.jit.direct import resolved_once
+from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.kernels import index, pull, push
 from trilith.ps.kernels.initialize import ZEROS
@@ -19,7 +19,7 @@ from trilith.ps.status import TableCounter, TableStats
 from trilith.ps.table import bulk
 from trilith.ps.table.arrays import FLOAT32, UINT32, as_fids, scratch
 from trilith.ps.table.checks import check_examples, check_gradients
-from trilith.ps.table.examples import NO_KALMAN_STATE, learn_filtered, learn_stepwise
+from trilith.ps.table.examples import NO_KALMAN_STATE, train_kalman, train_single_weight_rows
 from trilith.ps.table.kernels.keep import merge_rows
 from trilith.ps.table.policies import slot_policies
 from trilith.ps.table.rows import TableRows
@@ -45,17 +45,20 @@ _COUNTERS = {
     "occurrences_refused": index.REJECTED,
 }
 # Numba would otherwise inspect about 35 arguments at each call, which takes longer than a small batch.
-_pull, _merge_rows = resolved_once(pull.pull), resolved_once(merge_rows)
-_push_found, _push_missing = resolved_once(push.push_found), resolved_once(push.push_missing)
+_pull, _merge_rows = bypass_dispatch(pull.pull), bypass_dispatch(merge_rows)
+_push_found, _push_missing = (
+    bypass_dispatch(push.push_existing),
+    bypass_dispatch(push.push_missing_rows),
+)
 
 
-def _flattened(gradients: RowGradients) -> tuple[F32, U32]:
+def _flatten_gradients(gradients: RowGradients) -> tuple[F32, U32]:
     """Return the gradients and their counts with the types for which the kernels are resolved."""
     grads, counts = np.asarray(gradients.grads, FLOAT32), np.asarray(gradients.counts, UINT32)
     return for_kernel(grads).ravel(), for_kernel(counts)
 
 
-def _can_step_side_by_side(spec: TableSpec, hyper: F32) -> bool:
+def _can_use_fast_path(spec: TableSpec, hyper: F32) -> bool:
     """Return whether a table qualifies for the fast path of ps.kernels.logistic. Examples must qualify too."""
     settings = hyper.reshape(-1, HYPER_WIDTH)
     return isinstance(spec.rule, FtrlProximal) and bool((settings == settings[0]).all())
@@ -86,7 +89,7 @@ class Table:
         if one_feature:
             for by_slot in (policies.slot_policy, policies.admit_slot_policy):
                 by_slot[:] = by_slot[0]
-        self._can_step_side_by_side = _can_step_side_by_side(spec, policies.hyper)
+        self._can_step_side_by_side = _can_use_fast_path(spec, policies.hyper)
         self._rows = TableRows(spec, policies, with_state=with_state)
         self._sealing = Sealing(self._rows)
         # Only one thread writes, so pushes can share their scratch space.
@@ -99,8 +102,8 @@ class Table:
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the memory in use, for pickle and copy. Raises SealInProgressError during a model update."""
-        self._sealing.reject_while_sealing()
-        return {"spec": self.spec, "options": self._options, "rows": self._rows.image()}
+        self._sealing.check_not_sealing()
+        return {"spec": self.spec, "options": self._options, "rows": self._rows.memory_views()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         Table.__init__(self, state["spec"], **state["options"])
@@ -117,7 +120,7 @@ class Table:
         hyper = slot_policies(spec, 0, self.admission).hyper
         self._rows.policies.hyper[:] = hyper
         self.spec = self._rows.spec = spec
-        self._can_step_side_by_side = _can_step_side_by_side(spec, hyper)
+        self._can_step_side_by_side = _can_use_fast_path(spec, hyper)
 
     def __len__(self) -> int:
         """Return the number of rows in memory, including expired rows that are not yet freed."""
@@ -128,9 +131,9 @@ class Table:
 
         An ID without a row gets its initial value, or zeros if its feature limits which IDs get a row.
         """
-        return self.pull_counted(fids)[0]
+        return self.pull_with_miss_count(fids)[0]
 
-    def pull_counted(self, fids: U64) -> tuple[F32, int]:
+    def pull_with_miss_count(self, fids: U64) -> tuple[F32, int]:
         """Return the weights like pull(), and the number of feature IDs that have no row."""
         rows = self._rows
         fids = as_fids(fids)
@@ -163,9 +166,9 @@ class Table:
         If the table is nearly full, the check assumes that every new feature ID would get a row.
         """
         check_gradients(self.spec, gradients, with_state=with_state)
-        self.check_room(gradients.fids, now_s=now_s)
+        self.check_capacity(gradients.fids, now_s=now_s)
 
-    def check_room(self, fids: U64, *, now_s: int = 0) -> None:
+    def check_capacity(self, fids: U64, *, now_s: int = 0) -> None:
         """Raise TableFullError if eviction is off and the IDs may not fit. Expired rows count as free."""
         rows = self._rows
         if len(rows) + fids.size > rows.capacity_rows and self.spec.on_full == "error":
@@ -174,7 +177,7 @@ class Table:
     def check_examples(self, examples: ExamplePush, *, now_s: int = 0) -> None:
         """Raise ShapeError or TableFullError if the examples could not be trained on at now_s."""
         check_examples(self.spec, examples)
-        self.check_room(examples.fids, now_s=now_s)
+        self.check_capacity(examples.fids, now_s=now_s)
 
     def push(self, gradients: RowGradients, *, now_s: int, salt: int = 0) -> tuple[int, int]:
         """Apply one optimizer step per feature ID, adding rows for new IDs that the admission policy accepts.
@@ -184,22 +187,22 @@ class Table:
 
         now_s: The event time in seconds. salt: Varies the random admission decisions between calls.
         """
-        rows, fids, now_s = self._rows, as_fids(gradients.fids), self._advance(now_s)
+        rows, fids, now_s = self._rows, as_fids(gradients.fids), self._advance_clock(now_s)
         counters = rows.arrays.counters
         is_tight = counters.item(index.LIVE) + fids.size > rows.capacity_rows
         if is_tight and self.spec.on_full == "error":
             rows.make_room(fids)
         admitted, rejected = counters.item(index.ADMITTED), counters.item(index.REJECTED)
-        grads, counts = _flattened(gradients)
+        grads, counts = _flatten_gradients(gradients)
         policies = rows.training_policies()
         retentions = gradients.projections if grads.size > fids.size * self.spec.width else None
         if retentions is not None and not (rows.is_closed or retentions.any()):
             policies = self._zero_policies  # no initial weights are retained
         given = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
-        room = rows.capacity_rows, rows.room_for_removals(rows.most_removals(fids.size))
+        room = rows.capacity_rows, rows.reserve_removals(rows.max_removals(fids.size))
         if retentions is not None:
             _merge_rows(*given, rows.epoch, for_kernel(retentions), *room, *self._scratch)
-        elif (missing := self._step(fids, grads, counts, now_s)).size:
+        elif (missing := self._update_existing_rows(fids, grads, counts, now_s)).size:
             _push_missing(*given, rows.epoch, missing, missing.size, *room)
         return counters.item(index.ADMITTED) - admitted, counters.item(index.REJECTED) - rejected
 
@@ -208,17 +211,19 @@ class Table:
 
         Call ps.table.checks.check_gradients() first.
         """
-        grads, counts = _flattened(gradients)
-        self._step(as_fids(gradients.fids), grads, counts, self._advance(now_s))
+        grads, counts = _flatten_gradients(gradients)
+        self._update_existing_rows(
+            as_fids(gradients.fids), grads, counts, self._advance_clock(now_s)
+        )
 
-    def _step(self, fids: U64, grads: F32, counts: U32, now_s: int) -> I64:
+    def _update_existing_rows(self, fids: U64, grads: F32, counts: U32, now_s: int) -> I64:
         """Apply gradients to the rows that exist, and return the indices of the other feature IDs."""
         rows = self._rows
         given = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s
         missing = np.empty(fids.size, dtype=np.int64)
         return missing[: _push_found(*given, rows.epoch, *self._scratch, missing)]
 
-    def learn_examples(
+    def train_examples(
         self,
         examples: ExamplePush,
         variable: tuple[DenseSpec, F32, F32],
@@ -231,15 +236,15 @@ class Table:
 
         Call check_examples() first. An example whose prediction is NaN is skipped.
 
-        variable: The dense weights to train, from DenseStore.lend(). beside: The Kalman optimizer's state.
+        variable: The dense weights to train, from DenseStore.kernel_args(). beside: The Kalman optimizer's state.
         """
-        now_s = self._advance(now_s)
+        now_s = self._advance_clock(now_s)
         if self.spec.on_full == "error":
             self._rows.make_room(as_fids(examples.fids))
         if self.spec.optimizer.kind == KALMAN:
-            return learn_filtered(self._rows, examples, variable, beside, now_s=now_s, salt=salt)
+            return train_kalman(self._rows, examples, variable, beside, now_s=now_s, salt=salt)
         side_by_side = self._can_step_side_by_side and examples.distinct and examples.values is None
-        return learn_stepwise(
+        return train_single_weight_rows(
             self._rows, examples, variable, side_by_side=side_by_side, now_s=now_s, salt=salt
         )
 
@@ -264,12 +269,12 @@ class Table:
         """
         self._rows.set_clock(now_s)
 
-    def _advance(self, now_s: int) -> int:
+    def _advance_clock(self, now_s: int) -> int:
         """Advance the table and its admission filter to a push's time, and return the resulting clock."""
         if now_s > (clock_s := self._rows.clock_s):
             self._rows.set_clock(now_s)
             clock_s = self._rows.clock_s
-        self.admission.advance(clock_s)
+        self.admission.advance_clock(clock_s)
         self.grow_filter()
         return clock_s
 
@@ -285,9 +290,9 @@ class Table:
         self._rows.advance_clock(now_s)
         return self._rows.expire(budget_rows)
 
-    def count_overdue(self, *, now_s: int) -> int:
+    def count_expired(self, *, now_s: int) -> int:
         """Count the rows that have expired by now_s but are not yet freed."""
-        return self._rows.count_overdue(max(now_s, self._rows.clock_s))
+        return self._rows.count_expired(max(now_s, self._rows.clock_s))
 
     def contains(self, fids: U64) -> Bool:
         """Return a mask of the feature IDs that have an unexpired row."""
@@ -357,11 +362,11 @@ class Table:
 
         Raises ShapeError, and changes nothing, if the row shapes differ.
         """
-        bulk.apply(self._rows, change)
+        bulk.apply_delta(self._rows, change)
 
     def check_change(self, change: TableDelta) -> None:
         """Raise ShapeError if a delta does not match this table's row shape."""
-        bulk.check_change(self._rows, change)
+        bulk.check_delta(self._rows, change)
 
     def load(self, change: TableDelta, *, fresh: bool = False) -> None:
         """Load rows without marking them as changed, so that the next model update does not resend them.
@@ -369,16 +374,16 @@ class Table:
         fresh: The caller guarantees that the feature IDs are unique and new, which makes loading faster.
         Raises SealInProgressError or ShapeError before any change, and TableFullError before writing any row.
         """
-        self._sealing.reject_while_sealing()
-        bulk.load(self._rows, change, fresh=fresh)
+        self._sealing.check_not_sealing()
+        bulk.load_delta(self._rows, change, fresh=fresh)
 
     def reserve_rows(self, rows: int) -> None:
         """Size an empty table's index for this many rows. This has no effect on a non-empty table."""
         self._rows.reserve_rows(rows)
 
-    def forget_changes(self) -> None:
+    def clear_changes(self) -> None:
         """Clear the record of which rows changed since the last model update. Raises SealInProgressError."""
-        self._sealing.forget_changes()
+        self._sealing.clear_changes()
 
     def counter(self) -> TableCounter:
         """Return the table's counters of admitted, expired and evicted rows, and of rejected occurrences."""

@@ -8,9 +8,13 @@ from trilith.base.rpc.tokens import ClientToken
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client.service_client import RetrySettings, ServiceClient
 from trilith.serving.client.upstream import Upstream
-from trilith.serving.exploration.messages import ask_for_slate
-from trilith.serving.prediction import explained_of, prediction_of
-from trilith.serving.recommend.messages import recommend_request, recommendation_of, similar_texts
+from trilith.serving.exploration.messages import request_slate
+from trilith.serving.prediction import decode_explanation, decode_prediction
+from trilith.serving.recommend.messages import (
+    decode_recommendation,
+    recommend_request,
+    similar_to_strings,
+)
 from trilith.serving.requests import compact_request, named_request, packed_request
 
 if TYPE_CHECKING:
@@ -93,10 +97,10 @@ class PredictClient(ServiceClient):
         """
         request = compact_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
-        ask_for_slate(request, places, explore)
+        request_slate(request, places, explore)
         request.will_report = will_report
         response = self._ask("Predict", request, model, event_ts_us, request_id, timeout_s)
-        return prediction_of(response)
+        return decode_prediction(response)
 
     def predict_packed(
         self,
@@ -115,10 +119,10 @@ class PredictClient(ServiceClient):
         """Score candidates like predict(), but in columnar form: `candidates` maps each feature to n values."""
         request = packed_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
-        ask_for_slate(request, places, explore)
+        request_slate(request, places, explore)
         request.will_report = will_report
         response = self._ask("Predict", request, model, event_ts_us, request_id, timeout_s)
-        return prediction_of(response)
+        return decode_prediction(response)
 
     def recommend(
         self,
@@ -165,7 +169,7 @@ class PredictClient(ServiceClient):
         request.include_had, request.ignore_unknown_features = include_had, ignore_unknown_features
         request.will_report = will_report
         response = self._ask("Recommend", request, model, event_ts_us, request_id, timeout_s)
-        return recommendation_of(response)
+        return decode_recommendation(response)
 
     def similar(
         self,
@@ -188,10 +192,10 @@ class PredictClient(ServiceClient):
         context: The features to log with the impressions. They do not change the items or their order.
         """
         request = recommend_request(context, k, where, exclude, max_per=max_per, page=page)
-        request.similar_to.extend(similar_texts(items))
+        request.similar_to.extend(similar_to_strings(items))
         request.will_report = will_report
         response = self._ask("Recommend", request, model, event_ts_us, request_id, timeout_s)
-        return recommendation_of(response)
+        return decode_recommendation(response)
 
     def _ask(
         self,
@@ -205,13 +209,13 @@ class PredictClient(ServiceClient):
         request.model, request.request_id = model, request_id
         if event_ts_us is not None:
             request.event_ts_us = event_ts_us
-        return self._call(method, request, timeout_s)
+        return self._call_with_failover(method, request, timeout_s)
 
     def send(
         self, request: pb.PredictRequest, *, timeout_s: float | None = None
     ) -> pb.PredictResponse:
         """Send a prebuilt request (serving.requests) and return the raw response. Raises like predict()."""
-        response: pb.PredictResponse = self._call("Predict", request, timeout_s)
+        response: pb.PredictResponse = self._call_with_failover("Predict", request, timeout_s)
         return response
 
     def explain(
@@ -233,11 +237,11 @@ class PredictClient(ServiceClient):
         request.label = label
         if event_ts_us is not None:
             request.event_ts_us = event_ts_us
-        return explained_of(self._call("Explain", request, timeout_s))
+        return decode_explanation(self._call_with_failover("Explain", request, timeout_s))
 
     def get_model(self, model: str = "", *, timeout_s: float | None = None) -> pb.GetModelResponse:
         """Return a description of the model that one of the servers serves. Raises PredictError."""
-        response: pb.GetModelResponse = self._call(
+        response: pb.GetModelResponse = self._call_with_failover(
             "GetModel", pb.GetModelRequest(model=model), timeout_s
         )
         return response

@@ -39,15 +39,15 @@ class ReceiptSender:
         self._token = token
         self._clock = clock
         self._prefix, self._numbers = uuid.uuid4().hex, count()
-        self._has_request_ids = self._takes_receipts = True
-        self._waiting: deque[tuple[str, bool]] = deque(maxlen=_MOST_WAITING)
+        self._has_request_ids = self._accepts_receipts = True
+        self._queue: deque[tuple[str, bool]] = deque(maxlen=_MOST_WAITING)
         self._added, self._closed = threading.Event(), threading.Event()
-        self._starting = threading.Lock()
+        self._start_lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
     def new_receipt(self) -> str | None:
         """Return a new ID for reporting whether a response was used, or None if the server needs no reports."""
-        if self._has_request_ids and self._takes_receipts:
+        if self._has_request_ids and self._accepts_receipts:
             return f"{self._prefix}{next(self._numbers):x}"
         return None
 
@@ -57,19 +57,19 @@ class ReceiptSender:
 
     def record_reconnect(self) -> None:
         """Forget what is known about the server: it may have restarted with other settings."""
-        self._has_request_ids = self._takes_receipts = True
+        self._has_request_ids = self._accepts_receipts = True
 
     def send(self, receipt: str, *, used: bool) -> None:
         """Queue a report of whether a response was used. Does not block."""
         if not self._has_request_ids:
             return
-        self._waiting.append((receipt, used))
+        self._queue.append((receipt, used))
         if not self._added.is_set():
             self._added.set()
         if self._thread is None:
-            with self._starting:
+            with self._start_lock:
                 if self._thread is None:
-                    thread = threading.Thread(target=self._run, name="receipts", daemon=True)
+                    thread = threading.Thread(target=self._send_loop, name="receipts", daemon=True)
                     thread.start()
                     self._thread = thread
 
@@ -80,17 +80,17 @@ class ReceiptSender:
         if self._thread is not None:
             self._thread.join(_CALL_S)
 
-    def _run(self) -> None:
-        while self._waiting or not self._closed.is_set():
+    def _send_loop(self) -> None:
+        while self._queue or not self._closed.is_set():
             self._added.wait()
             self._added.clear()
-            while self._waiting:
-                size = min(len(self._waiting), _BATCH)
-                self._deliver([self._waiting.popleft() for _ in range(size)])
+            while self._queue:
+                size = min(len(self._queue), _BATCH)
+                self._send_batch([self._queue.popleft() for _ in range(size)])
                 if size < _BATCH:
                     self._closed.wait(_PAUSE_S if size < _MANY else 2 * _PAUSE_S)
 
-    def _deliver(self, batch: list[tuple[str, bool]]) -> None:
+    def _send_batch(self, batch: list[tuple[str, bool]]) -> None:
         request = pb.ReportRequest(
             used=[receipt for receipt, used in batch if used],
             unused=[receipt for receipt, used in batch if not used],
@@ -105,10 +105,10 @@ class ReceiptSender:
             except grpc.RpcError as error:
                 call: Any = error
                 if call.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    self._takes_receipts = False
+                    self._accepts_receipts = False
                     return
             else:
-                self._takes_receipts = response.writes_impressions
+                self._accepts_receipts = response.writes_impressions
                 return
             if is_last:
                 return

@@ -33,31 +33,31 @@ class ServerList:
     ) -> None:
         self._connect = connect
         self._refresh_s = refresh_s
-        self._turn = count()
+        self._rotation_counter = count()
         self._changed = threading.Condition()
-        self._requested = 0
-        self._responded = 0
+        self._refreshes_requested = 0
+        self._refreshes_done = 0
         self._closed = False
         self._servers: tuple[Upstream, ...] = ()
         self._source: Callable[[], Sequence[str]] | None = None
         self.fault: str | None = None
         if callable(targets):
             self._source = targets
-            threading.Thread(target=self._run, name="predict-targets", daemon=True).start()
+            threading.Thread(target=self._refresh_loop, name="predict-targets", daemon=True).start()
             return
         listed = targets.split(",") if isinstance(targets, str) else targets
         fixed = tuple(target.strip() for target in listed if target.strip())
         if not fixed:
             raise ConfigError("no servers were given; specify the host:port of at least one server")
-        self._install(fixed)
+        self._set_targets(fixed)
 
-    def in_turn(self) -> Iterator[Upstream]:
+    def round_robin(self) -> Iterator[Upstream]:
         """Yield every server once, healthy ones first, rotating the starting point on each call."""
-        servers, turn = self._servers, next(self._turn)
-        good = [server for server in servers if server.is_good()]
-        yield from _rotated(good, turn)
+        servers, turn = self._servers, next(self._rotation_counter)
+        good = [server for server in servers if server.is_healthy()]
+        yield from _round_robin(good, turn)
         if len(good) < len(servers):
-            yield from _rotated([server for server in servers if server not in good], turn)
+            yield from _round_robin([server for server in servers if server not in good], turn)
 
     def __len__(self) -> int:
         return len(self._servers)
@@ -73,10 +73,12 @@ class ServerList:
             return
         with self._changed:
             # A refresh that is already in flight may be outdated.
-            wanted = self._requested + 1
-            self._requested = wanted
+            wanted = self._refreshes_requested + 1
+            self._refreshes_requested = wanted
             self._changed.notify_all()
-            self._changed.wait_for(lambda: self._responded >= wanted or self._closed, timeout_s)
+            self._changed.wait_for(
+                lambda: self._refreshes_done >= wanted or self._closed, timeout_s
+            )
 
     def close(self) -> None:
         """Close all connections. Requests in flight fail."""
@@ -87,21 +89,22 @@ class ServerList:
         for server in servers:
             server.close()
 
-    def _run(self) -> None:
+    def _refresh_loop(self) -> None:
         while True:
             with self._changed:
                 if self._closed:
                     return
-                requested = self._requested
-            self._request()
+                requested = self._refreshes_requested
+            self._fetch_targets()
             with self._changed:
-                self._responded = requested
+                self._refreshes_done = requested
                 self._changed.notify_all()
                 self._changed.wait_for(
-                    lambda: self._closed or self._requested > self._responded, self._refresh_s
+                    lambda: self._closed or self._refreshes_requested > self._refreshes_done,
+                    self._refresh_s,
                 )
 
-    def _request(self) -> None:
+    def _fetch_targets(self) -> None:
         assert self._source is not None  # noqa: S101  # the thread runs only with a source
         try:
             targets = tuple(self._source())
@@ -113,9 +116,9 @@ class ServerList:
         self.fault = None
         # An empty list probably means that the job is restarting, so keep the known servers.
         if targets:
-            self._install(targets)
+            self._set_targets(targets)
 
-    def _install(self, targets: Sequence[str]) -> None:
+    def _set_targets(self, targets: Sequence[str]) -> None:
         with self._changed:
             if self._closed:
                 return
@@ -129,6 +132,6 @@ class ServerList:
                 server.retire()
 
 
-def _rotated(servers: Sequence[Upstream], turn: int) -> Iterator[Upstream]:
+def _round_robin(servers: Sequence[Upstream], turn: int) -> Iterator[Upstream]:
     for i in range(len(servers)):
         yield servers[(turn + i) % len(servers)]

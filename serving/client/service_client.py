@@ -13,7 +13,7 @@ import grpc
 
 from trilith.base.backoff import RetryDelays
 from trilith.base.clock import SystemClock
-from trilith.base.contexts import Closing
+from trilith.base.contexts import CloseOnExit
 from trilith.serving.client.server_list import ServerList
 from trilith.serving.client.upstream import FAILOVER_ERRORS
 from trilith.serving.errors import (
@@ -49,9 +49,9 @@ class RetrySettings:
         if self.rounds < 1:
             raise ConfigError(f"rounds is {self.rounds}; it must be at least 1")
 
-    def bound_s(self, rounds: int) -> float:
+    def max_delay_s(self, rounds: int) -> float:
         """Return the maximum delay after `rounds` (at least 1) rounds."""
-        return RetryDelays(self.first_s, self.max_s).after(rounds)
+        return RetryDelays(self.first_s, self.max_s).delay_after(rounds)
 
 
 class RetryBudget:
@@ -65,22 +65,22 @@ class RetryBudget:
     SHARE = 0.1
 
     def __init__(self) -> None:
-        self._left = self.MOST
+        self._retries_left = self.MOST
 
-    def responded(self) -> None:
+    def record_success(self) -> None:
         """Credit the budget for a successful request."""
-        self._left = min(self._left + self.SHARE, self.MOST)
+        self._retries_left = min(self._retries_left + self.SHARE, self.MOST)
 
-    def take(self) -> bool:
+    def spend(self) -> bool:
         """Spend one retry, or return False if the budget is exhausted."""
-        if self._left < 1.0:
+        if self._retries_left < 1.0:
             return False
-        self._left -= 1.0
+        self._retries_left -= 1.0
         return True
 
 
 @dataclass(frozen=True, slots=True)
-class BegunCall:
+class InFlightCall:
     """A request in flight, with its gRPC future (None if no server is known) and the servers to try next."""
 
     method: str
@@ -91,7 +91,7 @@ class BegunCall:
     others: Iterator[Upstream] = field(default_factory=lambda: iter(()))
 
 
-class ServiceClient(Closing):
+class ServiceClient(CloseOnExit):
     """A thread-safe client that sends requests to servers round-robin and skips unhealthy ones.
 
     It watches every server's health, so a server that is down does not delay requests. If a server fails
@@ -118,73 +118,76 @@ class ServiceClient(Closing):
         self._rng = rng or random.Random()  # noqa: S311  # jitter, not a secret
         self._closed = threading.Event()
         self._budget = RetryBudget()
-        self._roster = ServerList(targets, lambda target: connect(target, clock), refresh_s)
+        self._servers = ServerList(targets, lambda target: connect(target, clock), refresh_s)
 
     def close(self) -> None:
         """Close all connections. Requests in flight fail."""
         self._closed.set()
-        self._roster.close()
+        self._servers.close()
 
-    def _call(self, method: str, request: object, timeout_s: float | None) -> Any:
+    def _call_with_failover(self, method: str, request: object, timeout_s: float | None) -> Any:
         """Try servers in turn until one responds or rejects the request, or the deadline passes."""
         deadline_s = self._clock.monotonic_s() + (timeout_s or self._timeout_s)
-        return self._request_in_turn(method, request, deadline_s)
+        return self._try_each_server(method, request, deadline_s)
 
-    def _begin(self, method: str, request: object) -> BegunCall:
-        """Send a request to the next server without waiting. _finish() returns the response."""
+    def _start_call(self, method: str, request: object) -> InFlightCall:
+        """Send a request to the next server without waiting. _finish_call() returns the response."""
         deadline_s = self._clock.monotonic_s() + self._timeout_s
-        servers = self._roster.in_turn()
+        servers = self._servers.round_robin()
         for server in servers:
             with suppress(NoReplicaError):  # it was retired just now
-                call = server.request_soon(
-                    method, request, self._retry_timeout_s(server, deadline_s)
+                call = server.begin_request(
+                    method, request, self._attempt_timeout_s(server, deadline_s)
                 )
-                return BegunCall(method, request, deadline_s, call, server, servers)
-        return BegunCall(method, request, deadline_s)
+                return InFlightCall(method, request, deadline_s, call, server, servers)
+        return InFlightCall(method, request, deadline_s)
 
-    def _finish(self, begun: BegunCall) -> Any:
-        """Wait for the response to a request from _begin(), trying other servers if needed."""
+    def _finish_call(self, begun: InFlightCall) -> Any:
+        """Wait for the response to a request from _start_call(), trying other servers if needed."""
         if begun.call is not None:
             try:
-                response = self._race(begun, self._hedge_after_s or self._timeout_s)
+                response = self._wait_with_hedging(begun, self._hedge_after_s or self._timeout_s)
             except FAILOVER_ERRORS:
-                if self._left_s(begun.deadline_s) <= 0.0:
+                if self._remaining_s(begun.deadline_s) <= 0.0:
                     raise
             else:
-                self._budget.responded()
+                self._budget.record_success()
                 return response
-        return self._request_in_turn(begun.method, begun.request, begun.deadline_s)
+        return self._try_each_server(begun.method, begun.request, begun.deadline_s)
 
-    def _request_in_turn(self, method: str, request: object, deadline_s: float) -> Any:
+    def _try_each_server(self, method: str, request: object, deadline_s: float) -> Any:
         rounds = 0
         while True:
-            failure: PredictError = self._no_server()
+            failure: PredictError = self._no_server_error()
             is_any_busy = False
-            servers = self._roster.in_turn()
+            servers = self._servers.round_robin()
             for server in servers:
                 try:
-                    response = self._request(server, servers, method, request, deadline_s)
+                    response = self._request_from(server, servers, method, request, deadline_s)
                 except FAILOVER_ERRORS as error:
                     failure = error
                     is_any_busy |= isinstance(error, BusyError)
-                    if isinstance(error, PredictTimeoutError) and self._left_s(deadline_s) <= 0.0:
+                    if (
+                        isinstance(error, PredictTimeoutError)
+                        and self._remaining_s(deadline_s) <= 0.0
+                    ):
                         raise
                 else:
-                    self._budget.responded()
+                    self._budget.record_success()
                     return response
             rounds += 1
             # New servers may have appeared since the list was last refreshed successfully.
-            is_outdated = self._roster.is_outdated
+            is_outdated = self._servers.is_outdated
             if not is_any_busy:
-                self._roster.refresh(self._left_s(deadline_s))
-                is_outdated |= self._roster.is_outdated
-            wait_s = self._rng.uniform(0.0, self._retry.bound_s(rounds))
+                self._servers.refresh(self._remaining_s(deadline_s))
+                is_outdated |= self._servers.is_outdated
+            wait_s = self._rng.uniform(0.0, self._retry.max_delay_s(rounds))
             is_last = rounds >= self._retry.rounds and not is_outdated
-            is_last |= wait_s >= self._left_s(deadline_s)
-            if is_last or (is_any_busy and not self._budget.take()) or self._closed.wait(wait_s):
+            is_last |= wait_s >= self._remaining_s(deadline_s)
+            if is_last or (is_any_busy and not self._budget.spend()) or self._closed.wait(wait_s):
                 raise failure
 
-    def _request(
+    def _request_from(
         self,
         server: Upstream,
         others: Iterator[Upstream],
@@ -193,22 +196,22 @@ class ServiceClient(Closing):
         deadline_s: float,
     ) -> Any:
         """Send a request to one server, with hedging if it is enabled, and return the response."""
-        left_s = self._retry_timeout_s(server, deadline_s)
+        left_s = self._attempt_timeout_s(server, deadline_s)
         if self._hedge_after_s is None:
-            return self._accepted(server.ask(method, request, left_s), server)
-        call = server.request_soon(method, request, left_s)
-        return self._race(
-            BegunCall(method, request, deadline_s, call, server, others), self._hedge_after_s
+            return self._validate_response(server.send_request(method, request, left_s), server)
+        call = server.begin_request(method, request, left_s)
+        return self._wait_with_hedging(
+            InFlightCall(method, request, deadline_s, call, server, others), self._hedge_after_s
         )
 
-    def _retry_timeout_s(self, server: Upstream, deadline_s: float) -> float:
+    def _attempt_timeout_s(self, server: Upstream, deadline_s: float) -> float:
         """Return the timeout for one attempt on a server."""
-        left_s = self._left_s(deadline_s)
-        if not server.is_connected and len(self._roster) > 1:
+        left_s = self._remaining_s(deadline_s)
+        if not server.is_connected and len(self._servers) > 1:
             left_s = min(left_s, max(left_s / 2, 0.01), _CONNECT_S)
         return left_s
 
-    def _race(self, begun: BegunCall, hedge_after_s: float) -> Any:
+    def _wait_with_hedging(self, begun: InFlightCall, hedge_after_s: float) -> Any:
         """Wait for a request in flight, and also send it to a second server if it takes too long."""
         assert begun.server is not None  # noqa: S101  # there is a call
         requested, winner = {begun.call: begun.server}, None
@@ -217,16 +220,16 @@ class ServiceClient(Closing):
             return response
         finally:
             for call, server in requested.items():
-                server.settle(call, used=call is winner)
+                server.finish_request(call, used=call is winner)
 
     def _first_response(
-        self, begun: BegunCall, hedge_after_s: float, requested: dict[Any, Upstream]
+        self, begun: InFlightCall, hedge_after_s: float, requested: dict[Any, Upstream]
     ) -> tuple[Any, Any]:
         """Return the first call that succeeds, and its response. Add the hedged calls to `requested`."""
         done: queue.SimpleQueue[Any] = queue.SimpleQueue()
         begun.call.add_done_callback(done.put)
         failure: PredictError | None = None
-        left_s = self._left_s(begun.deadline_s)
+        left_s = self._remaining_s(begun.deadline_s)
         wait_s, ended = min(hedge_after_s, left_s), 0
         while ended < len(requested):
             try:
@@ -236,18 +239,18 @@ class ServiceClient(Closing):
                 other = next(begun.others, None)
                 with suppress(NoReplicaError):
                     if other is not None:
-                        left_now_s = self._left_s(begun.deadline_s)
-                        hedge = other.request_soon(begun.method, begun.request, left_now_s)
+                        left_now_s = self._remaining_s(begun.deadline_s)
+                        hedge = other.begin_request(begun.method, begun.request, left_now_s)
                         requested[hedge] = other
                         hedge.add_done_callback(done.put)
                 continue
             by, ended = requested[call], ended + 1
             try:
-                return call, self._accepted(call.result(), by)
+                return call, self._validate_response(call.result(), by)
             except grpc.FutureCancelledError:
                 failure = NoReplicaError("the client was closed", by.target)
             except grpc.RpcError as error:
-                failure = by.error_of(error)
+                failure = by.translate_error(error)
                 if not isinstance(failure, FAILOVER_ERRORS):
                     break
             except NoReplicaError as error:
@@ -255,16 +258,16 @@ class ServiceClient(Closing):
         target = requested[begun.call].target
         raise failure or PredictTimeoutError("no response within the deadline", target)
 
-    def _accepted(self, response: Any, server: Upstream) -> Any:
+    def _validate_response(self, response: Any, server: Upstream) -> Any:
         """Return the response if it is usable, or raise NoReplicaError to try another server."""
         del server
         return response
 
-    def _left_s(self, deadline_s: float) -> float:
+    def _remaining_s(self, deadline_s: float) -> float:
         return max(deadline_s - self._clock.monotonic_s(), 0.0)
 
-    def _no_server(self) -> PredictError:
-        why = self._roster.fault
+    def _no_server_error(self) -> PredictError:
+        why = self._servers.fault
         return NoReplicaError(
             "the client has no server to send the request to"
             + ("; none is ready" if why is None else f": {why}")

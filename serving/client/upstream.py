@@ -127,35 +127,35 @@ class Upstream:
             method.name: getattr(stub, method.name) for method in service.descriptor.methods
         }
         self._receipts = ReceiptSender(self._channel, token, clock) if receipts else None
-        # The receipts of the calls of request_soon() that are not settled yet.
+        # The receipts of the calls of begin_request() that are not settled yet.
         self._unsettled: dict[Any, str | None] = {}
         self._lock = threading.Lock()
         # Whether the server was connected and SERVING at the last health update.
         self.is_connected = False
         self._has_failed = False
-        self._benched_until_s: float | None = None
+        self._skipped_until_s: float | None = None
         self._in_flight = 0
         self._retired = False
         self._closed = False
         self._closing = threading.Event()
-        threading.Thread(target=self._watch, name=f"health {target}", daemon=True).start()
+        threading.Thread(target=self._watch_health, name=f"health {target}", daemon=True).start()
 
-    def is_good(self) -> bool:
+    def is_healthy(self) -> bool:
         """Return whether a request would probably succeed. An untried server counts as good."""
         if self._has_failed:
             return False
-        until_s = self._benched_until_s
+        until_s = self._skipped_until_s
         return until_s is None or self._clock.monotonic_s() >= until_s
 
-    def ask(self, method: str, request: object, timeout_s: float) -> Any:
+    def send_request(self, method: str, request: object, timeout_s: float) -> Any:
         """Send a request and return the response. Raises PredictError; on NoReplicaError, try elsewhere."""
-        self._begin()
-        receipt, metadata = self._announce(method)
+        self._begin_request()
+        receipt, metadata = self._new_receipt_metadata(method)
         response = None
         try:
             response = self._calls[method](request, timeout=max(timeout_s, 0.0), metadata=metadata)
         except grpc.RpcError as error:
-            failure = self.error_of(error)
+            failure = self.translate_error(error)
             if isinstance(failure, BusyError | RequestRefusedError):
                 receipt = None  # the server computed no response
         else:
@@ -163,31 +163,31 @@ class Upstream:
         finally:
             if method in _SHOWING:
                 self._send_receipt(receipt, response)
-            self._end()
+            self._end_request()
         raise failure
 
-    def request_soon(self, method: str, request: object, timeout_s: float) -> Any:
+    def begin_request(self, method: str, request: object, timeout_s: float) -> Any:
         """Start a request and return its gRPC future. Raises NoReplicaError if it cannot be started.
 
-        Always pass the future to settle() afterward. Use error_of() to convert its errors to PredictError.
+        Always pass the future to finish_request() afterward. Use translate_error() to convert its errors to PredictError.
         """
-        self._begin()
-        receipt, metadata = self._announce(method)
+        self._begin_request()
+        receipt, metadata = self._new_receipt_metadata(method)
         call = self._calls[method].future(request, timeout=max(timeout_s, 0.0), metadata=metadata)
         if self._receipts is not None and method in _SHOWING:
             self._unsettled[call] = receipt
         else:
-            call.add_done_callback(lambda _: self._end())
+            call.add_done_callback(lambda _: self._end_request())
         return call
 
-    def settle(self, call: Any, *, used: bool) -> None:
-        """Finish a request from request_soon(): cancel it if pending, and report whether it was used."""
+    def finish_request(self, call: Any, *, used: bool) -> None:
+        """Finish a request from begin_request(): cancel it if pending, and report whether it was used."""
         call.cancel()
         if call in self._unsettled:
             self._send_receipt(self._unsettled.pop(call), call.result() if used else None)
-            self._end()
+            self._end_request()
 
-    def _announce(self, method: str) -> tuple[str | None, tuple[tuple[str, str], ...]]:
+    def _new_receipt_metadata(self, method: str) -> tuple[str | None, tuple[tuple[str, str], ...]]:
         """Return a new request's receipt ID for impression logging (or None), and its gRPC metadata."""
         metadata = self._token.metadata
         if self._receipts is None or method not in _SHOWING:
@@ -206,7 +206,7 @@ class Upstream:
         if receipt is not None:
             self._receipts.send(receipt, used=used is not None)
 
-    def error_of(self, error: grpc.RpcError) -> PredictError:
+    def translate_error(self, error: grpc.RpcError) -> PredictError:
         """Convert a gRPC error to a PredictError, and temporarily avoid a server that did not respond."""
         # Every error of a call is also a grpc.Call, which the type does not say.
         call: Any = error
@@ -223,9 +223,9 @@ class Upstream:
             kind = TooLargeError
         if kind is BusyError:
             busy_until_s = self._clock.monotonic_s() + _BUSY_S
-            self._benched_until_s = max(self._benched_until_s or busy_until_s, busy_until_s)
+            self._skipped_until_s = max(self._skipped_until_s or busy_until_s, busy_until_s)
         elif kind in FAILOVER_ERRORS:
-            self.bench()
+            self.mark_unavailable()
         reason = f"{code.name}: {details}"
         if why := explain_connection_failure(details):
             reason = (
@@ -236,10 +236,10 @@ class Upstream:
         failure.status = code.name
         return failure
 
-    def bench(self) -> None:
+    def mark_unavailable(self) -> None:
         """Avoid this server for a second, or until its next successful health check if it is not serving."""
         self._has_failed |= not self.is_connected
-        self._benched_until_s = self._clock.monotonic_s() + _BENCHED_S
+        self._skipped_until_s = self._clock.monotonic_s() + _BENCHED_S
 
     def retire(self) -> None:
         """Close the connection once the requests in flight have finished."""
@@ -258,7 +258,7 @@ class Upstream:
         self._closing.set()
         self._channel.close()
 
-    def _begin(self) -> None:
+    def _begin_request(self) -> None:
         with self._lock:
             if self._closed:
                 raise NoReplicaError(
@@ -266,7 +266,7 @@ class Upstream:
                 )
             self._in_flight += 1
 
-    def _end(self) -> None:
+    def _end_request(self) -> None:
         with self._lock:
             self._in_flight -= 1
             is_over = self._retired and self._in_flight == 0
@@ -275,29 +275,31 @@ class Upstream:
             # The last receipts may take a second, which the caller must not wait for.
             threading.Thread(target=self.close, name=f"close {self.target}", daemon=True).start()
 
-    def _watch(self) -> None:
+    def _watch_health(self) -> None:
         stub: Any = health_pb2_grpc.HealthStub(self._channel)
         wanted = health_pb2.HealthCheckRequest(service=self._service)
         while not self._closing.is_set():
             try:
                 for response in stub.Watch(wanted, wait_for_ready=True):
-                    self._record(serving=response.status == health_pb2.HealthCheckResponse.SERVING)
+                    self._record_health(
+                        serving=response.status == health_pb2.HealthCheckResponse.SERVING
+                    )
             except grpc.RpcError as error:
                 call: Any = error
                 if call.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    self._record(
+                    self._record_health(
                         serving=True
                     )  # a server without the health service is simply tried
                     return
             except ValueError:  # gRPC raises this for a closed channel
                 return
-            self._record(serving=False)
+            self._record_health(serving=False)
             self._closing.wait(_WATCH_AGAIN_S)
 
-    def _record(self, *, serving: bool) -> None:
+    def _record_health(self, *, serving: bool) -> None:
         self.is_connected = serving
         self._has_failed = not serving
         if serving:
-            self._benched_until_s = None
+            self._skipped_until_s = None
         elif self._receipts is not None:
             self._receipts.record_reconnect()

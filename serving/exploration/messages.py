@@ -16,7 +16,7 @@ from trilith.serving.exploration.policies import (
 )
 
 
-def explore_message(explore: Explore) -> pb.Explore:
+def encode_explore(explore: Explore) -> pb.Explore:
     """Convert exploration settings to a request message. Raises BadRequestError for another type."""
     if not isinstance(getattr(explore, "policy", None), Policy):
         raise BadRequestError(f"explore is {explore!r}; pass Explore() or Explore(POLICY)")
@@ -34,7 +34,7 @@ def explore_message(explore: Explore) -> pb.Explore:
     return message
 
 
-def ask_for_slate(request: pb.PredictRequest, places: int | None, explore: Explore | None) -> None:
+def request_slate(request: pb.PredictRequest, places: int | None, explore: Explore | None) -> None:
     """Set a request's `places` and `explore`, unless they are None. Raises BadRequestError."""
     if places is not None:
         if not hasattr(places, "__index__") or not 1 <= places < 1 << 32:
@@ -43,10 +43,10 @@ def ask_for_slate(request: pb.PredictRequest, places: int | None, explore: Explo
             )
         request.places = int(places)
     if explore is not None:
-        request.explore.CopyFrom(explore_message(explore))
+        request.explore.CopyFrom(encode_explore(explore))
 
 
-def explore_of(
+def decode_explore(
     message: pb.Explore | None, places: int = 0, default: Policy = BEST_FIRST
 ) -> Explore:
     """Parse a request's exploration settings. Raises BadRequestError if they are invalid.

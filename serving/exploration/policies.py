@@ -117,7 +117,7 @@ class Explore:
 
 
 class SlateRequest(NamedTuple):
-    """A request's settings for choose(). `items` has each candidate's item as a feature ID, if that is known."""
+    """A request's settings for sample_slate(). `items` has each candidate's item as a feature ID, if that is known."""
 
     explore: Explore
     request_id: str
@@ -143,7 +143,7 @@ class Slate:
     is_random: bool = False
 
 
-def choose(
+def sample_slate(
     explore: Explore,
     logits: F64,
     deviations: F64,
@@ -173,11 +173,11 @@ def choose(
         case EpsilonGreedy():
             rule[3] = policy.epsilon
             if policy.epsilon and not is_random:
-                given = _epsilon_greedy(logits, policy.epsilon, k, key)
+                given = _choose_epsilon_greedy(logits, policy.epsilon, k, key)
         case Thompson():
             deviations = np.maximum(policy.scale * deviations, _LEAST_DEVIATION)
             if not is_random:
-                given, samples = _thompson(logits, deviations, k, key)
+                given, samples = _choose_thompson(logits, deviations, k, key)
     chosen, seed = (np.empty(k, np.int64), seed) if given is None else (given, -1)
     greedy, out = np.empty(k, np.bool_), np.zeros(3 * k + n)
     fill = fill_small_slate if k * n <= BRIEF else fill_slate
@@ -188,13 +188,13 @@ def choose(
     if isinstance(policy, Thompson):
         win_chances(logits, deviations, chosen, CDF, np.empty(STEPS + 1), out[2 * k :])
     if random_share:
-        _mix(propensities, n, random_share)
+        _mix_in_uniform(propensities, n, random_share)
     if are_logits:
         to_probabilities(scores)
     return Slate(chosen, scores[:k], propensities, greedy, scores[k:], is_random)
 
 
-def _mix(propensities: F64, n: int, share: float) -> None:
+def _mix_in_uniform(propensities: F64, n: int, share: float) -> None:
     """Turn a policy's propensities into those of its mixture with a share of uniformly random slates."""
     for place, own in enumerate(propensities.tolist()):
         uniform = share / (n - place)
@@ -203,7 +203,7 @@ def _mix(propensities: F64, n: int, share: float) -> None:
         share = uniform and uniform / mixed
 
 
-def _thompson(logits: F64, deviations: F64, k: int, key: bytes) -> tuple[I64, F64]:
+def _choose_thompson(logits: F64, deviations: F64, k: int, key: bytes) -> tuple[I64, F64]:
     """Return the candidates that Thompson sampling chooses, and their samples."""
     draws, left = np.random.default_rng(xxhash.xxh3_64_intdigest(key)), logits.copy()
     chosen, samples = np.empty(k, np.int64), np.empty(k)
@@ -215,7 +215,7 @@ def _thompson(logits: F64, deviations: F64, k: int, key: bytes) -> tuple[I64, F6
     return chosen, samples
 
 
-def _epsilon_greedy(logits: F64, epsilon: float, k: int, key: bytes) -> I64:
+def _choose_epsilon_greedy(logits: F64, epsilon: float, k: int, key: bytes) -> I64:
     draws, left = np.random.default_rng(xxhash.xxh3_64_intdigest(key)), logits.copy()
     chosen = np.empty(k, np.int64)
     for place in range(k):

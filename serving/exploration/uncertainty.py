@@ -9,7 +9,7 @@ import numpy as np
 from trilith.model.pipeline import Pipeline
 from trilith.ps.optimizers import GAINS
 from trilith.serving.exploration.kernels.normal import candidate_deviations
-from trilith.serving.replica.evidence import evidence_of
+from trilith.serving.replica.evidence import evidence_table_name
 from trilith.serving.replica.row_store import TableStores
 
 if TYPE_CHECKING:
@@ -31,25 +31,25 @@ class Uncertainty(NamedTuple):
     own: F64
 
 
-def own_estimator(model: Model) -> Callable[[], tuple[F64, F64]] | None:
-    """Return the uncertainty() method of a model's core, if it has one.
+def core_estimator(model: Model) -> Callable[[], tuple[F64, F64]] | None:
+    """Return the estimate_uncertainty() method of a model's core, if it has one.
 
     The method returns the fields of Uncertainty for the model's last forward pass.
     """
-    return getattr(Pipeline.of(model).core, "uncertainty", None)
+    return getattr(Pipeline.from_model(model).core, "uncertainty", None)
 
 
 def candidates_uncertainty(
     candidates: Candidates, stores: Mapping[str, StoreFactory], source: WeightSource
 ) -> Uncertainty | None:
-    """Return the same as uncertainty() of candidates.inputs(), but faster."""
+    """Return the same as estimate_uncertainty() of candidates.inputs(), but faster."""
     fields = candidates.layout.fields
-    name = evidence_of(fields[0].table)
+    name = evidence_table_name(fields[0].table)
     if name not in stores:
         return None
     evidence = source.read({name: candidates.fids}).rows[name].ravel()
     prior = _prior_variance(stores[name], len(fields))
-    gains = _gains(candidates.dense, len(fields))
+    gains = _step_size_gains(candidates.dense, len(fields))
     found = Uncertainty(np.zeros(candidates.size), np.zeros(candidates.size))
     candidate_deviations(
         evidence, prior, gains, candidates.order, candidates.shared, candidates.places, *found
@@ -57,7 +57,7 @@ def candidates_uncertainty(
     return found
 
 
-def uncertainty(
+def estimate_uncertainty(
     layout: FeatureLayout,
     inputs: Inputs,
     stores: Mapping[str, StoreFactory],
@@ -69,13 +69,13 @@ def uncertainty(
     treated as independent, each with variance 1 / (1 / prior + evidence) (Chapelle and Li 2011, algorithm 3),
     multiplied by the feature's gain under the Kalman optimizer.
     """
-    tables = {table: evidence_of(table) for table in inputs.lookups}
+    tables = {table: evidence_table_name(table) for table in inputs.lookups}
     if any(name not in stores for name in tables.values()):
         return None
     wanted = {name: inputs.lookups[table].fids for table, name in tables.items()}
     evidence = source.read(wanted).rows
     n, fields = inputs.batch.size, layout.fields
-    gains = _gains(inputs.dense, len(fields))
+    gains = _step_size_gains(inputs.dense, len(fields))
     variances = {
         table: 1
         / (1 / _prior_variance(stores[name], len(fields)) + evidence[name][:, 0].astype(np.float64))
@@ -83,31 +83,31 @@ def uncertainty(
     }
     whole, own = np.zeros(n), np.zeros(n)
     for field, gain in zip(fields, gains.tolist(), strict=True):
-        if field.is_attended:  # its weights are not part of the logit
+        if field.uses_attention:  # its weights are not part of the logit
             continue
         lookup = inputs.lookups[field.table]
         places, offsets = lookup.inverse[field.name], inputs.batch.columns[field.name].offsets
         variance = (1 + gain) * variances[field.table][places]
         if offsets is not None:
-            variance = _pooled(variance, offsets, is_mean=field.pooling == "mean")
+            variance = _pooled_variance(variance, offsets, is_mean=field.pooling == "mean")
         whole += variance
         if not _is_shared(places, offsets, n):
             own += variance
     return Uncertainty(np.sqrt(whole), np.sqrt(own))
 
 
-def _gains(dense: Mapping[str, F32], fields: int) -> F32:
+def _step_size_gains(dense: Mapping[str, F32], fields: int) -> F32:
     """Return each feature's learned step-size multiplier minus 1 (float32[fields]); see ps.optimizers.Kalman."""
     known = dense.get(GAINS)
     return np.zeros(fields, np.float32) if known is None else known[1:, 0].copy()
 
 
 def _prior_variance(made: StoreFactory, fields: int) -> float:
-    assert isinstance(made, TableStores)  # noqa: S101  # stores_of() returns only this type
+    assert isinstance(made, TableStores)  # noqa: S101  # make_factories() returns only this type
     return made.table.spec.optimizer.prior_variance(fields)
 
 
-def _pooled(variances: F64, offsets: I64, *, is_mean: bool) -> F64:
+def _pooled_variance(variances: F64, offsets: I64, *, is_mean: bool) -> F64:
     """Return the variance of the sum or mean of each example's values, as float64[n]."""
     sums = np.concatenate([[0.0], np.cumsum(variances)])
     found: F64 = sums[offsets[1:]] - sums[offsets[:-1]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import I32, I64, U8, U64, Int
-from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel, out_of_line
+from trilith.base.jit.decorators import gil_kernel, inlined, kernel, out_of_line, with_signature
 from trilith.model.kernels.fids import fid_of_text, integer_identity
 from trilith.serving.kernels.wire import CANDIDATES, INTEGER, NOTHING, SIZE, TEXT, read_cells
 
@@ -13,7 +13,7 @@ _LOW_HALF = 0xFFFFFFFF
 
 
 @inlined
-def _fid(
+def _value_to_fid(
     body: U8, kind: Int, word: Int, prefix: np.uint64, missing: np.uint64, aliases: U64
 ) -> tuple[np.uint64, bool]:
     """Return the feature ID of one request value, and whether Python code must compute it instead."""
@@ -27,7 +27,7 @@ def _fid(
 
 
 @out_of_line
-def _fids_of_cells(
+def _compute_cell_fids(
     body: U8,
     kinds: U8,
     words: I64,
@@ -56,7 +56,7 @@ def _fids_of_cells(
         feature = order[place]
         cell, prefix = columns[feature] * size, prefixes[feature]
         for i in range(1 if place < shared else size):
-            fids[at], is_other = _fid(
+            fids[at], is_other = _value_to_fid(
                 body, kinds[cell + i], words[cell + i], prefix, missing, aliases
             )
             if is_other:
@@ -68,7 +68,7 @@ def _fids_of_cells(
 REJECTED, UNUSUAL = -2, -1
 
 
-@called_with(read_only="body")
+@with_signature(read_only="body")
 @kernel
 def read_features(
     body: U8,
@@ -90,19 +90,19 @@ def read_features(
     Returns the number of context features, REJECTED if parsing fails, or UNUSUAL if Python code must handle a
     value, such as a string over 240 bytes.
     columns, prefixes: Each feature's column and ID prefix. missing: The ID bits of a missing value.
-    aliases: See fids_of_texts(). order: int64[features], receives the output order of the features.
+    aliases: See texts_to_fids(). order: int64[features], receives the output order of the features.
     fids: uint64[>= features * size], receives one ID per context feature, then one per candidate and feature.
     """
     if not read_cells(body, outline, names, starts, kinds, words, origins):
         return REJECTED
     size = outline[SIZE]
-    return _fids_of_cells(
+    return _compute_cell_fids(
         body, kinds, words, origins, size, columns, prefixes, missing, aliases, order, fids
     )
 
 
-@called_with(read_only="body")
-@brief_kernel
+@with_signature(read_only="body")
+@gil_kernel
 def read_few_features(
     body: U8,
     outline: I64,

@@ -84,22 +84,24 @@ def match_entries(typingctx: Any, entries: Any, index: Any, mask: Any, wanted: A
         )
         line = builder.load(pointer, align=64)
 
-        def spread(value: Any) -> Any:
+        def broadcast(value: Any) -> Any:
             first_lane = builder.insert_element(nothing, value, i32(0))
             return builder.shuffle_vector(first_lane, nothing, every)
 
-        def bits(lanes_equal: Any) -> Any:
+        def to_bitmask(lanes_equal: Any) -> Any:
             return builder.zext(builder.bitcast(lanes_equal, i8), i64)
 
-        equal = builder.icmp_unsigned("==", builder.and_(line, spread(args[2])), spread(args[3]))
+        equal = builder.icmp_unsigned(
+            "==", builder.and_(line, broadcast(args[2])), broadcast(args[3])
+        )
         empty = builder.icmp_unsigned("==", line, ir.Constant(lanes, [0] * _PLACES))
-        return builder.or_(bits(equal), builder.shl(bits(empty), i64(_PLACES)))
+        return builder.or_(to_bitmask(equal), builder.shl(to_bitmask(empty), i64(_PLACES)))
 
     return sig, codegen
 
 
 @intrinsic
-def float_of_bits(typingctx: Any, bits: Any) -> Any:
+def bits_to_float(typingctx: Any, bits: Any) -> Any:
     """Reinterpret a uint32 as a float32."""
     sig = types.float32(types.uint32)
 

@@ -84,44 +84,44 @@ class RowFormat(NamedTuple):
 
 
 @inlined
-def area_of(arrays: RowArrays, word: Int) -> Int:
+def index_offset(arrays: RowArrays, word: Int) -> Int:
     """Return the offset of the hash index that is in use (there are two). `word` is header[INDEX]."""
     area: Int = (word >> LINES_BITS & 1) * (arrays.entries.shape[0] // 2)
     return area
 
 
 @inlined
-def hash_of(arrays: RowArrays, fid: np.uint64) -> np.uint64:
+def hash_fid(arrays: RowArrays, fid: np.uint64) -> np.uint64:
     """Return the salted 64-bit hash that determines a feature ID's position in the index."""
     return mix64(fid ^ np.uint64(load(arrays.header, SALT)))
 
 
 @inlined
-def home_of(mixed: np.uint64, lines: Int) -> Int:
+def home_line(mixed: np.uint64, lines: Int) -> Int:
     """Return the hash table bucket in which the search for a key starts, given its hash (Lemire 2019)."""
     return np.int64(((mixed & _SLOT_BITS) * np.uint64(lines)) >> _SHIFT_32)
 
 
 @inlined
-def tag_of(mixed: np.uint64) -> np.uint64:
+def hash_tag(mixed: np.uint64) -> np.uint64:
     """Return the nonzero 16-bit fingerprint of a hash, shifted to its position in an index entry."""
     return max(mixed & TAG_BITS, _LEAST_TAG)
 
 
 @inlined
-def entry_of(version: Int, tag: np.uint64, slot: Int) -> np.uint64:
+def pack_index_entry(version: Int, tag: np.uint64, slot: Int) -> np.uint64:
     """Pack a write counter (its low 16 bits), a hash tag and a storage slot into one 64-bit index entry."""
     return (np.uint64(version) << _SHIFT_48) | tag | np.uint64(slot)
 
 
 @inlined
-def slot_of(entry: np.uint64) -> Int:
+def entry_slot(entry: np.uint64) -> Int:
     """Return the storage slot that an index entry references, or 0 for none."""
     return np.int64(entry & _SLOT_BITS)
 
 
 @inlined
-def fid_in(arrays: RowArrays, form: RowFormat, slot: Int) -> np.uint64:
+def slot_fid(arrays: RowArrays, form: RowFormat, slot: Int) -> np.uint64:
     """Return the feature ID stored in a storage slot."""
     at = slot * form.stride
     low, high = np.uint64(load(arrays.words, at)), np.uint64(load(arrays.words, at + 1))

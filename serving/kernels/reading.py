@@ -12,11 +12,11 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import F32, I64, U8, U16, U32, U64, Int
-from trilith.base.jit.decorators import brief_kernel, inlined, kernel, out_of_line
+from trilith.base.jit.decorators import gil_kernel, inlined, kernel, out_of_line
 from trilith.ps.kernels.intrinsics import load, lowest_bit, prefetch_line, store
 from trilith.serving.kernels.intrinsics import (
+    bits_to_float,
     fence_acquire,
-    float_of_bits,
     load_acquire,
     match_entries,
 )
@@ -30,14 +30,19 @@ from trilith.serving.kernels.layout import (
     WRITES,
     RowArrays,
     RowFormat,
-    area_of,
-    fid_in,
-    hash_of,
-    home_of,
-    slot_of,
-    tag_of,
+    entry_slot,
+    hash_fid,
+    hash_tag,
+    home_line,
+    index_offset,
+    slot_fid,
 )
-from trilith.serving.kernels.row_values import ReadRules, decode_row, is_overdue, read_initial
+from trilith.serving.kernels.row_values import (
+    ReadRules,
+    decode_row,
+    is_row_expired,
+    write_initial_weights,
+)
 
 # Fids per pipeline group; see ps.kernels.lookup.
 GROUP = 32
@@ -72,17 +77,17 @@ def _read_slot(
     at: Int,
 ) -> Int:
     """Copy an embedding row, and return whether the copy is valid, expired or changed while being read."""
-    slot = slot_of(entry)
+    slot = entry_slot(entry)
     result = _OTHER
-    if fid_in(arrays, form, slot) == fid:
-        result = _OVERDUE if is_overdue(arrays, form, rules, slot, fid, clock_s) else _READ
+    if slot_fid(arrays, form, slot) == fid:
+        result = _OVERDUE if is_row_expired(arrays, form, rules, slot, fid, clock_s) else _READ
         decode_row(arrays, form, slot, out, at)
     fence_acquire()
     return result if load_acquire(arrays.entries, place) == entry else _CHANGED
 
 
 @out_of_line
-def _read_one(
+def _read_row(
     arrays: RowArrays,
     form: RowFormat,
     rules: ReadRules,
@@ -93,10 +98,10 @@ def _read_one(
     at: Int,
 ) -> bool:
     """Probe for one row and read it, retrying on concurrent changes. Return False if there is no row."""
-    mixed = hash_of(arrays, fid)
-    tag = tag_of(mixed)
-    lines, area = word & LINES_MASK, area_of(arrays, word)
-    line = home_of(mixed, lines)
+    mixed = hash_fid(arrays, fid)
+    tag = hash_tag(mixed)
+    lines, area = word & LINES_MASK, index_offset(arrays, word)
+    line = home_line(mixed, lines)
     for _ in range(lines):
         begin = area + line * PLACES
         found = match_entries(arrays.entries, begin, TAG_BITS, tag)
@@ -125,7 +130,7 @@ def _read_one(
 @inlined
 def _prefetch_row(arrays: RowArrays, form: RowFormat, entry: np.uint64) -> None:
     """Prefetch all cache lines of the row that an entry references."""
-    row = slot_of(entry) * form.stride
+    row = entry_slot(entry) * form.stride
     prefetch_line(arrays.words, row)
     for ahead in range(_WORDS_PER_LINE, form.stride, _WORDS_PER_LINE):
         prefetch_line(arrays.words, row + ahead)
@@ -143,7 +148,7 @@ def _match_group(
     probing.
     """
     lines = word & LINES_MASK
-    first = area_of(arrays, word)
+    first = index_offset(arrays, word)
     behind = first + lines * PLACES
     for at in range(end - begin):
         store(homes, RING + at, np.int64(begin + at))
@@ -174,7 +179,7 @@ def _match_group(
 
 
 @inlined
-def _read_all(
+def _read_all_rows(
     arrays: RowArrays,
     form: RowFormat,
     rules: ReadRules,
@@ -187,7 +192,7 @@ def _read_all(
     n = fids.shape[0]
     groups = (n + GROUP - 1) // GROUP
     clock_s = load_acquire(arrays.header, CLOCK_S)
-    lines, area = word & LINES_MASK, area_of(arrays, word)
+    lines, area = word & LINES_MASK, index_offset(arrays, word)
     missing = np.int64(0)
     writes = writes_before = load_acquire(arrays.header, WRITES)
     for step in range(groups + _STAGES - 1):
@@ -195,10 +200,10 @@ def _read_all(
             begin = step * GROUP
             at = begin & _WRAP
             for k in range(min(n - begin, GROUP)):
-                mixed = hash_of(arrays, load(fids, begin + k))
-                line = area + home_of(mixed, lines) * PLACES
+                mixed = hash_fid(arrays, load(fids, begin + k))
+                line = area + home_line(mixed, lines) * PLACES
                 store(homes, at + k, line)
-                store(entries, at + k, tag_of(mixed))
+                store(entries, at + k, hash_tag(mixed))
                 prefetch_line(arrays.entries, line)
         if 1 <= step <= groups:
             begin = (step - 1) * GROUP
@@ -224,11 +229,11 @@ def _read_all(
                             arrays, form, rules, place, entry, fid, clock_s, out, to
                         )
                     if result == _OTHER or result == _CHANGED:
-                        has_row = _read_one(arrays, form, rules, word, fid, clock_s, out, to)
+                        has_row = _read_row(arrays, form, rules, word, fid, clock_s, out, to)
                         result = _READ if has_row else _OVERDUE
                 if result != _READ:
                     absent += 1
-                    read_initial(form, rules, fid, out, to)
+                    write_initial_weights(form, rules, fid, out, to)
             # After this many writes, an entry that looks unchanged may have been reused.
             if is_late or load_acquire(arrays.header, WRITES) - writes_before < _MOST_WRITES:
                 break
@@ -238,7 +243,7 @@ def _read_all(
 
 
 @kernel
-def read(
+def read_rows(
     header: I64,
     index: U64,
     words: U32,
@@ -269,20 +274,20 @@ def read(
         admit_slot_policy,
         load(numbers, 5),
         load(numbers, 6),
-        float_of_bits(np.uint32(load(numbers, 7))),
+        bits_to_float(np.uint32(load(numbers, 7))),
         np.uint64(load(numbers, 8)),
     )
     while True:
         word = load_acquire(header, INDEX)
-        missing = _read_all(arrays, form, rules, word, fids, out, homes, entries)
+        missing = _read_all_rows(arrays, form, rules, word, fids, out, homes, entries)
         fence_acquire()
         # An index area is only cleared and refilled after this word has changed.
         if load_acquire(header, INDEX) == word:
             return missing
 
 
-@brief_kernel
-def read_few(
+@gil_kernel
+def read_few_rows(
     header: I64,
     index: U64,
     words: U32,
@@ -298,8 +303,8 @@ def read_few(
     homes: I64,
     entries: U64,
 ) -> Int:
-    """Run read() without releasing the GIL, which is faster for small inputs."""
-    return read(
+    """Run read_rows() without releasing the GIL, which is faster for small inputs."""
+    return read_rows(
         header,
         index,
         words,
@@ -321,7 +326,7 @@ TableArguments = tuple[I64, U64, U32, F32, U16, U8, U8, I64, U8, I64]
 
 
 def table_arguments(arrays: RowArrays, form: RowFormat, rules: ReadRules) -> TableArguments:
-    """Flatten a table into the first arguments of read(), because named tuples cost numba 4 us per call."""
+    """Flatten a table into the first arguments of read_rows(), because named tuples cost numba 4 us per call."""
     of_rules = (
         rules.init_kind,
         rules.leading_zeros,

@@ -8,11 +8,11 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U8, Int
 from trilith.base.jit.decorators import inlined
-from trilith.ps.kernels.admit import has_admission
+from trilith.ps.kernels.admit import has_admission_policy
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.rows import copy_floats
-from trilith.serving.kernels.intrinsics import float_of_bits
+from trilith.serving.kernels.intrinsics import bits_to_float
 from trilith.serving.kernels.layout import FLOAT16, FLOAT32, INT8, SCALE_BYTES, RowArrays, RowFormat
 
 _SLOT_SHIFT = np.uint64(48)
@@ -43,7 +43,7 @@ def decode_row(arrays: RowArrays, form: RowFormat, slot: Int, out: F32, at: Int)
     if form.encoding == FLOAT32:
         copy_floats(out, at, arrays.floats, source, form.width)
     elif form.encoding == INT8:
-        scale = float_of_bits(np.uint32(load(arrays.halves, 2 * source)) << _SHIFT_16)
+        scale = bits_to_float(np.uint32(load(arrays.halves, 2 * source)) << _SHIFT_16)
         octet = 4 * source + SCALE_BYTES
         for column in range(form.width):
             store(
@@ -54,7 +54,7 @@ def decode_row(arrays: RowArrays, form: RowFormat, slot: Int, out: F32, at: Int)
     elif form.encoding == FLOAT16:
         for column in range(form.width):
             bits = np.int64(load(arrays.halves, 2 * source + column))
-            size = float_of_bits(np.uint32((bits & 0x7FFF) << 13)) * _HALF_SCALE
+            size = bits_to_float(np.uint32((bits & 0x7FFF) << 13)) * _HALF_SCALE
             if bits & 0x7C00 == 0x7C00:
                 size = np.float32(np.nan)
             store(out, at + column, -size if bits & 0x8000 else size)
@@ -66,7 +66,7 @@ def decode_row(arrays: RowArrays, form: RowFormat, slot: Int, out: F32, at: Int)
 
 
 @inlined
-def is_overdue(
+def is_row_expired(
     arrays: RowArrays, form: RowFormat, rules: ReadRules, slot: Int, fid: np.uint64, clock_s: Int
 ) -> bool:
     """Return whether a row has outlived its TTL."""
@@ -78,9 +78,11 @@ def is_overdue(
 
 
 @inlined
-def read_initial(form: RowFormat, rules: ReadRules, fid: np.uint64, out: F32, at: Int) -> None:
+def write_initial_weights(
+    form: RowFormat, rules: ReadRules, fid: np.uint64, out: F32, at: Int
+) -> None:
     """Write the initial embedding of a feature ID that has no row, the same one that training would use."""
-    if has_admission(fid, rules.admit_slot_policy):
+    if has_admission_policy(fid, rules.admit_slot_policy):
         for column in range(form.width):
             store(out, at + column, np.float32(0.0))
     else:

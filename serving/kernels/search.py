@@ -8,7 +8,14 @@ from trilith.base.arrays import F32, I64, U64, Bool, Int
 from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.intrinsics import add_16_floats, copy_16_floats, load, store
 from trilith.serving.kernels.intrinsics import fence_acquire, load_acquire
-from trilith.serving.kernels.layout import PLACES, RowArrays, RowFormat, area_of, fid_in, slot_of
+from trilith.serving.kernels.layout import (
+    PLACES,
+    RowArrays,
+    RowFormat,
+    entry_slot,
+    index_offset,
+    slot_fid,
+)
 
 # The number of items whose embeddings are stored together in column-major order.
 TILE = 64
@@ -25,7 +32,7 @@ def changed_fids(
     slot: The feature's slot number. word: header[INDEX]. seen: A copy of the index from the last scan, which
         is updated. An index entry that changes during the scan is left for the next scan.
     """
-    area, found = area_of(arrays, word), np.int64(0)
+    area, found = index_offset(arrays, word), np.int64(0)
     for line in range(0, seen.shape[0], PLACES):
         differ = np.uint64(0)
         for at in range(PLACES):
@@ -36,18 +43,18 @@ def changed_fids(
             entry = load_acquire(arrays.entries, area + at)
             if entry == load(seen, at):
                 continue
-            fid = fid_in(arrays, form, slot_of(entry))
+            fid = slot_fid(arrays, form, entry_slot(entry))
             fence_acquire()
             if load_acquire(arrays.entries, area + at) == entry:
                 store(seen, at, entry)
-                if slot_of(entry) != 0 and np.int64(fid >> _SLOT_SHIFT) == slot:
+                if entry_slot(entry) != 0 and np.int64(fid >> _SLOT_SHIFT) == slot:
                     store(out, found, fid)
                     found += 1
     return found
 
 
 @inlined
-def _replace_least(scores: F32, places: I64, score: np.float32, place: Int) -> None:
+def _replace_heap_min(scores: F32, places: I64, score: np.float32, place: Int) -> None:
     """Replace the root of a min-heap of scores, and restore the heap order."""
     at, size = np.int64(0), scores.shape[0]
     while 2 * at + 1 < size:
@@ -64,7 +71,7 @@ def _replace_least(scores: F32, places: I64, score: np.float32, place: Int) -> N
 
 
 @kernel
-def best_products(
+def top_k_dot_products(
     tiles: F32, user_vector: F32, allowed: Bool, sums: F32, scores: F32, places: I64
 ) -> None:
     """Find the top-k allowed items by bias + dot(user embedding, item embedding), in no particular order.
@@ -89,4 +96,4 @@ def best_products(
             continue
         for i in range(TILE):
             if load(sums, i) > load(scores, 0) and allowed[first + i]:
-                _replace_least(scores, places, load(sums, i), first + i)
+                _replace_heap_min(scores, places, load(sums, i), first + i)

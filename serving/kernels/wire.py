@@ -11,7 +11,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import I32, I64, U8, Int
-from trilith.base.jit.decorators import brief_kernel, called_with, inlined, out_of_line
+from trilith.base.jit.decorators import gil_kernel, inlined, out_of_line, with_signature
 from trilith.ps.kernels.intrinsics import load_bytes
 
 # Indices into a request outline: the candidate count, the byte ranges of model and request_id, the optional
@@ -34,7 +34,7 @@ _HIGH_BITS = np.uint64(0x8080808080808080)
 
 
 @inlined
-def _varint(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
+def _read_varint(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
     """Parse the varint at body[at] and return (value, end). The end is -1 if it is not a valid 64-bit varint."""
     value, shift = _ZERO, _ZERO
     while at < end:
@@ -50,16 +50,16 @@ def _varint(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
 
 
 @inlined
-def _span(body: U8, at: Int, end: Int) -> tuple[Int, Int]:
+def _read_delimited_span(body: U8, at: Int, end: Int) -> tuple[Int, Int]:
     """Return the (begin, end) of the length-delimited field at body[at], or (-1, -1) if it is truncated."""
-    length, begin = _varint(body, at, end)
+    length, begin = _read_varint(body, at, end)
     if begin < 0 or length > np.uint64(end - begin):
         return np.int64(-1), np.int64(-1)
     return begin, begin + np.int64(length)
 
 
 @out_of_line
-def _is_long_utf8(body: U8, at: Int, end: Int) -> bool:
+def _is_utf8_slow(body: U8, at: Int, end: Int) -> bool:
     """Return whether body[at:end] is valid UTF-8 (RFC 3629)."""
     while at < end:
         first = np.int64(body[at])
@@ -84,15 +84,15 @@ def _is_long_utf8(body: U8, at: Int, end: Int) -> bool:
 
 
 @inlined
-def _is_text(body: U8, begin: Int, end: Int) -> bool:
+def _is_utf8(body: U8, begin: Int, end: Int) -> bool:
     at = begin
     while at + 8 <= end:
         if load_bytes(body, at) & _HIGH_BITS != _ZERO:
-            return bool(_is_long_utf8(body, at, end))
+            return bool(_is_utf8_slow(body, at, end))
         at += 8
     while at < end:
         if body[at] >= 0x80:
-            return bool(_is_long_utf8(body, at, end))
+            return bool(_is_utf8_slow(body, at, end))
         at += 1
     return True
 
@@ -102,7 +102,7 @@ def _count_values(body: U8, at: Int, end: Int) -> Int:
     """Return the number of values in the packed column body[at:end], or -1 if it is malformed."""
     while at < end:
         tag = body[at]
-        begin, after = _span(body, at + 1, end)
+        begin, after = _read_delimited_span(body, at + 1, end)
         if begin < 0:
             return np.int64(-1)
         if tag == 0x0A:  # name
@@ -111,7 +111,7 @@ def _count_values(body: U8, at: Int, end: Int) -> Int:
         count = np.int64(0)
         if tag == 0x12:  # strings
             while begin < after:
-                _, begin = _span(body, begin + 1, after)
+                _, begin = _read_delimited_span(body, begin + 1, after)
                 if begin < 0:
                     return np.int64(-1)
                 count += 1
@@ -120,7 +120,7 @@ def _count_values(body: U8, at: Int, end: Int) -> Int:
             return count
         if tag != 0x1A and tag != 0x22:
             return np.int64(-1)
-        begin, after = _span(body, begin + 1, after)
+        begin, after = _read_delimited_span(body, begin + 1, after)
         if begin < 0:
             return np.int64(-1)
         if tag == 0x22:  # numbers
@@ -131,8 +131,8 @@ def _count_values(body: U8, at: Int, end: Int) -> Int:
     return np.int64(-1)
 
 
-@called_with(read_only="body")
-@brief_kernel
+@with_signature(read_only="body")
+@gil_kernel
 def read_outline(body: U8, out: I64) -> bool:
     """Parse a request's top-level fields into `out` (int64[OUTLINE]). Return False on unexpected input."""
     for i in range(OUTLINE):
@@ -145,7 +145,7 @@ def read_outline(body: U8, out: I64) -> bool:
         at += 1
         # event_ts_us, ignore_unknown_features, places, will_report
         if tag == 0x18 or tag == 0x20 or tag == 0x50 or tag == 0x58:
-            value, at = _varint(body, at, end)
+            value, at = _read_varint(body, at, end)
             if at < 0:
                 return False
             if tag == 0x18:
@@ -155,12 +155,12 @@ def read_outline(body: U8, out: I64) -> bool:
             else:
                 out[IGNORES if tag == 0x20 else WILL_REPORT] = value != _ZERO
             continue
-        begin, after = _span(body, at, end)
+        begin, after = _read_delimited_span(body, at, end)
         if begin < 0:
             return False
         at = after
         if tag == 0x0A or tag == 0x12:  # model, request_id
-            if not _is_text(body, begin, after):
+            if not _is_utf8(body, begin, after):
                 return False
             place = MODEL if tag == 0x0A else REQUEST_ID
             out[place], out[place + 1] = begin, after
@@ -182,7 +182,7 @@ def read_outline(body: U8, out: I64) -> bool:
     at, end = out[PACKED], out[PACKED + 1]
     while at < end:
         tag = body[at]
-        begin, after = _span(body, at + 1, end)
+        begin, after = _read_delimited_span(body, at + 1, end)
         if begin < 0:
             return False
         if tag == 0x12:
@@ -193,7 +193,7 @@ def read_outline(body: U8, out: I64) -> bool:
 
 
 @inlined
-def _column_of(body: U8, begin: Int, end: Int, names: U8, starts: I32, guess: Int) -> Int:
+def _find_column(body: U8, begin: Int, end: Int, names: U8, starts: I32, guess: Int) -> Int:
     """Return the index of the column named body[begin:end], or -1. The search starts at `guess`."""
     columns = len(starts) - 1
     for step in range(columns):
@@ -219,22 +219,22 @@ def _read_column(body: U8, at: Int, end: Int, size: Int, kinds: U8, words: I64, 
     if at >= end:
         return False
     tag = body[at]
-    begin, after = _span(body, at + 1, end)
+    begin, after = _read_delimited_span(body, at + 1, end)
     if begin < 0 or after != end:
         return False
     if tag == 0x12:  # strings
         for i in range(size):
             if begin >= after or body[begin] != 0x0A:
                 return False
-            first, begin = _span(body, begin + 1, after)
-            if first < 0 or not _is_text(body, first, begin):
+            first, begin = _read_delimited_span(body, begin + 1, after)
+            if first < 0 or not _is_utf8(body, first, begin):
                 return False
             kinds[cell + i] = TEXT
             words[cell + i] = first << 32 | begin
         return begin == after
     if (tag != 0x1A and tag != 0x22) or begin >= after or body[begin] != 0x0A:
         return False
-    begin, last = _span(body, begin + 1, after)
+    begin, last = _read_delimited_span(body, begin + 1, after)
     if begin < 0 or last != after:
         return False
     if tag == 0x22:  # numbers
@@ -245,7 +245,7 @@ def _read_column(body: U8, at: Int, end: Int, size: Int, kinds: U8, words: I64, 
             words[cell + i] = np.int64(load_bytes(body, begin + 8 * i))
         return True
     for i in range(size):  # ints
-        value, begin = _varint(body, begin, after)
+        value, begin = _read_varint(body, begin, after)
         if begin < 0:
             return False
         kinds[cell + i] = INTEGER
@@ -261,21 +261,21 @@ def _read_entry(
     rejected = np.int64(-1), np.int64(0), np.int64(0)
     if at >= end or body[at] != 0x0A:
         return rejected
-    begin, at = _span(body, at + 1, end)
+    begin, at = _read_delimited_span(body, at + 1, end)
     if begin < 0 or at >= end or body[at] != 0x12:
         return rejected
-    column = _column_of(body, begin, at, names, starts, guess)
-    begin, after = _span(body, at + 1, end)
+    column = _find_column(body, begin, at, names, starts, guess)
+    begin, after = _read_delimited_span(body, at + 1, end)
     if column < 0 or begin < 0 or after != end or begin >= after:
         return rejected
     tag = body[begin]
     if tag == 0x0A:  # string
-        first, last = _span(body, begin + 1, after)
-        if first < 0 or last != after or not _is_text(body, first, last):
+        first, last = _read_delimited_span(body, begin + 1, after)
+        if first < 0 or last != after or not _is_utf8(body, first, last):
             return rejected
         return column, np.int64(TEXT), first << 32 | last
     if tag == 0x10:  # int
-        value, last = _varint(body, begin + 1, after)
+        value, last = _read_varint(body, begin + 1, after)
         if last != after:
             return rejected
         return column, np.int64(INTEGER), np.int64(value)
@@ -302,14 +302,14 @@ def read_cells(
         at, end = outline[PACKED], outline[PACKED + 1]
         while at < end:
             tag = body[at]
-            begin, after = _span(body, at + 1, end)
+            begin, after = _read_delimited_span(body, at + 1, end)
             at = after
             if begin < 0 or begin >= after or body[begin] != 0x0A or (tag != 0x0A and tag != 0x12):
                 return False
-            first, begin = _span(body, begin + 1, after)
+            first, begin = _read_delimited_span(body, begin + 1, after)
             if first < 0:
                 return False
-            column = _column_of(body, first, begin, names, starts, guess)
+            column = _find_column(body, first, begin, names, starts, guess)
             if column < 0 or origins[column] != ABSENT:
                 return False
             guess = column + 1
@@ -322,9 +322,9 @@ def read_cells(
     while at < end:
         tag = body[at]
         if tag == 0x18 or tag == 0x20 or tag == 0x50 or tag == 0x58:
-            _, at = _varint(body, at + 1, end)
+            _, at = _read_varint(body, at + 1, end)
             continue
-        begin, after = _span(body, at + 1, end)
+        begin, after = _read_delimited_span(body, at + 1, end)
         at = after
         if tag == 0x2A:
             column, kind, word = _read_entry(body, begin, after, names, starts, guess)
@@ -337,7 +337,7 @@ def read_cells(
             while begin < after:
                 if body[begin] != 0x0A:
                     return False
-                first, begin = _span(body, begin + 1, after)
+                first, begin = _read_delimited_span(body, begin + 1, after)
                 if first < 0:
                     return False
                 column, kind, word = _read_entry(body, first, begin, names, starts, guess)

@@ -33,13 +33,13 @@ from trilith.serving.kernels.layout import (
     WRITES,
     RowArrays,
     RowFormat,
-    area_of,
-    entry_of,
-    fid_in,
-    hash_of,
-    home_of,
-    slot_of,
-    tag_of,
+    entry_slot,
+    hash_fid,
+    hash_tag,
+    home_line,
+    index_offset,
+    pack_index_entry,
+    slot_fid,
 )
 
 # Prefetch distances for index lines and for rows. See sync_cost in benchmarks.staleness.
@@ -57,15 +57,15 @@ def _prefetch(
 ) -> None:
     """Prefetch the index buckets and rows of feature IDs that are about to be written."""
     if ahead < fids.shape[0]:
-        home = home_of(hash_of(arrays, load(fids, ahead)), lines)
+        home = home_line(hash_fid(arrays, load(fids, ahead)), lines)
         prefetch_line(arrays.entries, area + home * PLACES)
     ahead -= _AHEAD - _ROW_AHEAD
     if ahead < fids.shape[0]:
-        mixed = hash_of(arrays, load(fids, ahead))
-        line = area + home_of(mixed, lines) * PLACES
-        hits = match_entries(arrays.entries, line, TAG_BITS, tag_of(mixed)) & ANY_PLACE
+        mixed = hash_fid(arrays, load(fids, ahead))
+        line = area + home_line(mixed, lines) * PLACES
+        hits = match_entries(arrays.entries, line, TAG_BITS, hash_tag(mixed)) & ANY_PLACE
         if hits != 0:
-            row = slot_of(load(arrays.entries, line + lowest_bit(hits))) * form.stride
+            row = entry_slot(load(arrays.entries, line + lowest_bit(hits))) * form.stride
             # The next row is written to this row's slot, so all of its lines are needed.
             for word in range(0, form.stride - 1, _WORDS_PER_LINE):
                 prefetch_line(arrays.words, row + word)
@@ -76,12 +76,12 @@ def _prefetch(
 
 
 @inlined
-def _find(
+def _find_entry(
     arrays: RowArrays, form: RowFormat, area: Int, lines: Int, fid: np.uint64, mixed: np.uint64
 ) -> Int:
     """Return the position of a feature ID's index entry, or -1 - (insert position) if it has none."""
-    tag = tag_of(mixed)
-    line = home_of(mixed, lines)
+    tag = hash_tag(mixed)
+    line = home_line(mixed, lines)
     free = np.int64(-1)
     for _ in range(lines):
         begin = area + line * PLACES
@@ -89,7 +89,7 @@ def _find(
         hits = found & ANY_PLACE
         while hits != 0:
             place: Int = begin + lowest_bit(hits)
-            if fid_in(arrays, form, slot_of(load(arrays.entries, place))) == fid:
+            if slot_fid(arrays, form, entry_slot(load(arrays.entries, place))) == fid:
                 return place
             hits &= hits - 1
         if free < 0:
@@ -103,14 +103,14 @@ def _find(
 
 
 @inlined
-def _take_slot(arrays: RowArrays, form: RowFormat) -> Int:
+def _allocate_slot(arrays: RowArrays, form: RowFormat) -> Int:
     """Allocate a storage slot that no index entry references."""
     slot: Int = load(arrays.header, FREE_SLOT)
     if slot == 0:
         slot = load(arrays.header, NEXT_SLOT)
         store(arrays.header, NEXT_SLOT, slot + 1)
     else:
-        store(arrays.header, FREE_SLOT, np.int64(fid_in(arrays, form, slot)))
+        store(arrays.header, FREE_SLOT, np.int64(slot_fid(arrays, form, slot)))
     return slot
 
 
@@ -129,7 +129,7 @@ def _free_slot(arrays: RowArrays, form: RowFormat, slot: Int) -> None:
 
 
 @inlined
-def _count_write(arrays: RowArrays) -> Int:
+def _next_write_version(arrays: RowArrays) -> Int:
     """Increment the table's write counter, and return the new value as the version of the next index entry."""
     writes: Int = load(arrays.header, WRITES) + 1
     store_release(arrays.header, WRITES, writes)
@@ -137,7 +137,7 @@ def _count_write(arrays: RowArrays) -> Int:
 
 
 @kernel
-def upsert(
+def upsert_rows(
     arrays: RowArrays,
     form: RowFormat,
     fids: U64,
@@ -153,48 +153,48 @@ def upsert(
     """
     n: Int = fids.shape[0]
     word = load(arrays.header, INDEX)
-    lines, area = word & LINES_MASK, area_of(arrays, word)
+    lines, area = word & LINES_MASK, index_offset(arrays, word)
     weight_words = encoded.shape[0] // max(n, 1)
     for i in range(begin, n):
         _prefetch(arrays, form, area, lines, fids, i + _AHEAD)
         fid = load(fids, i)
-        mixed = hash_of(arrays, fid)
-        place = _find(arrays, form, area, lines, fid, mixed)
+        mixed = hash_fid(arrays, fid)
+        place = _find_entry(arrays, form, area, lines, fid, mixed)
         is_new = place < 0
         if is_new:
             if load(arrays.header, USED) >= most_used or load(arrays.header, LIVE) >= capacity_rows:
                 return i
             place = -1 - place
         old = load(arrays.entries, place)
-        slot = _take_slot(arrays, form)
-        version = _count_write(arrays)
+        slot = _allocate_slot(arrays, form)
+        version = _next_write_version(arrays)
         _write_key(arrays, form, slot, fid)
         at = slot * form.stride
         if form.seen_at > 0:
             store(arrays.words, at + form.seen_at, load(last_seen_s, i))
         copy_words(arrays.words, at + form.weights_at, encoded, i * weight_words, weight_words)
-        store_release(arrays.entries, place, entry_of(version, tag_of(mixed), slot))
+        store_release(arrays.entries, place, pack_index_entry(version, hash_tag(mixed), slot))
         if is_new:
             store(arrays.header, LIVE, load(arrays.header, LIVE) + 1)
             if old == _NOTHING:
                 store(arrays.header, USED, load(arrays.header, USED) + 1)
         else:
-            _free_slot(arrays, form, slot_of(old))
+            _free_slot(arrays, form, entry_slot(old))
     return n
 
 
 @kernel
-def remove(arrays: RowArrays, form: RowFormat, fids: U64) -> None:
+def remove_rows(arrays: RowArrays, form: RowFormat, fids: U64) -> None:
     """Remove the rows of the given feature IDs, ignoring IDs that have no row."""
     word = load(arrays.header, INDEX)
-    lines, area = word & LINES_MASK, area_of(arrays, word)
+    lines, area = word & LINES_MASK, index_offset(arrays, word)
     for i in range(fids.shape[0]):
         _prefetch(arrays, form, area, lines, fids, i + _AHEAD)
         fid = load(fids, i)
-        place = _find(arrays, form, area, lines, fid, hash_of(arrays, fid))
+        place = _find_entry(arrays, form, area, lines, fid, hash_fid(arrays, fid))
         if place >= 0:
-            slot = slot_of(load(arrays.entries, place))
-            _count_write(arrays)
+            slot = entry_slot(load(arrays.entries, place))
+            _next_write_version(arrays)
             store_release(arrays.entries, place, REMOVED)
             _free_slot(arrays, form, slot)
             store(arrays.header, LIVE, load(arrays.header, LIVE) - 1)
@@ -207,21 +207,21 @@ def rebuild_index(arrays: RowArrays, form: RowFormat, lines: Int) -> None:
     Bucket numbers increase with the hash, so both buffers are accessed sequentially.
     """
     word = load(arrays.header, INDEX)
-    old_lines, old_area = word & LINES_MASK, area_of(arrays, word)
+    old_lines, old_area = word & LINES_MASK, index_offset(arrays, word)
     generation = ((word >> LINES_BITS) + 1) % GENERATIONS
     new_word = generation << LINES_BITS | lines
-    area = area_of(arrays, new_word)
+    area = index_offset(arrays, new_word)
     end = old_area + old_lines * PLACES
     used = np.int64(0)
     for at in range(old_area, end):
         if at + 2 * _AHEAD < end:
             prefetch_line(
-                arrays.words, slot_of(load(arrays.entries, at + 2 * _AHEAD)) * form.stride
+                arrays.words, entry_slot(load(arrays.entries, at + 2 * _AHEAD)) * form.stride
             )
         entry = load(arrays.entries, at)
-        if slot_of(entry) == 0:
+        if entry_slot(entry) == 0:
             continue
-        line = home_of(hash_of(arrays, fid_in(arrays, form, slot_of(entry))), lines)
+        line = home_line(hash_fid(arrays, slot_fid(arrays, form, entry_slot(entry))), lines)
         while True:
             begin = area + line * PLACES
             empty = match_entries(arrays.entries, begin, TAG_BITS, TAG_BITS) >> PLACES

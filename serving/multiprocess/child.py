@@ -15,19 +15,19 @@ import numpy as np
 from trilith.base.clock import SystemClock
 from trilith.base.process_channel import ProcessChannel
 from trilith.base.rpc.tracing import flush_traces, start_tracing
-from trilith.base.watched_files import read_all_again
+from trilith.base.watched_files import force_reload_all
 from trilith.serving.errors import ServerStartError
 from trilith.serving.multiprocess.impression_channel import send_impressions
 from trilith.serving.multiprocess.process_messages import (
-    Begun,
+    FirstModelReceived,
     GetReady,
     Listen,
     MetricsReport,
     Poll,
+    ProcessStarted,
     ProcessState,
     Reload,
     ServedSet,
-    Serving,
     SharedSegments,
     StartFailed,
     Stop,
@@ -81,7 +81,7 @@ class ServingProcessSpec:
     orphaned_s: float | None
 
     @property
-    def is_sole(self) -> bool:
+    def is_only_process(self) -> bool:
         """Whether this is the only serving process of its replica."""
         return self.orphaned_s is None
 
@@ -114,7 +114,7 @@ class ServingChild:
     """
 
     def __init__(self, channel: ProcessChannel, spec: ServingProcessSpec) -> None:
-        self._channel, self._spec, self._parent = channel, spec, channel.maker
+        self._channel, self._spec, self._parent = channel, spec, channel.creator_pid
         start_tracing(spec.config.tracing, spec.name)
         self._replica = Replica(spec.model, {}, SystemClock())
         self._predictor = spec.predictor(self._replica)
@@ -127,17 +127,17 @@ class ServingChild:
             self._for_parent.append(theirs.detach())
             sink = ImpressionSink(spec.impressions, partial(send_impressions, ours))
         self._server = PredictServer(
-            self._predictor, SystemClock(), spec.config, sink, is_warmed_up=not spec.is_sole
+            self._predictor, SystemClock(), spec.config, sink, is_warmed_up=not spec.is_only_process
         )
 
     def run(self) -> None:
         """Handle the parent process's messages until Stop."""
         channel = self._channel
         try:
-            channel.send(Begun(), self._for_parent)
+            channel.send(ProcessStarted(), self._for_parent)
             for file in self._for_parent:
                 os.close(file)
-            threading.Thread(target=self._pulse, daemon=True).start()
+            threading.Thread(target=self._report_loop, daemon=True).start()
             while True:
                 message, files = channel.receive()
                 match message:
@@ -145,19 +145,19 @@ class ServingChild:
                         self._files.update(zip(numbers, files, strict=True))
                     case Stop(grace_s):
                         finished = self._server.stop(grace_s)
-                        self._report()
+                        self._send_report()
                         flush_traces()
                         channel.send(Stopped(finished))
                         return
                     case _:
-                        self._obey(message)
+                        self._handle_command(message)
         except ServerStartError as error:
             channel.send(StartFailed(str(error)))
         except (EOFError, OSError):
             if self._replica.ready:
-                self._outlive()
+                self._serve_after_parent_exit()
 
-    def _obey(self, message: object) -> None:
+    def _handle_command(self, message: object) -> None:
         match message:
             case ServedSet(shards):
                 is_first = not self._replica.ready
@@ -166,23 +166,23 @@ class ServingChild:
                     os.close(self._files.popitem()[1])
                 if is_first:
                     self._on_first_model()
-                    self._channel.send(Serving())
+                    self._channel.send(FirstModelReceived())
             case Withdraw():
-                self._server.withdraw()
+                self._server.mark_not_ready()
 
     def _on_first_model(self) -> None:
         """Listen only now, because Linux would route connections here before they can be served."""
         self._server.start()
 
-    def _pulse(self) -> None:
+    def _report_loop(self) -> None:
         with suppress(OSError):
             while not self._server.wait(_COUNT_S):
-                self._report()
+                self._send_report()
 
-    def _report(self) -> None:
+    def _send_report(self) -> None:
         self._channel.send(MetricsReport(list(self._server.metrics.registry.collect())))
 
-    def _outlive(self) -> None:
+    def _serve_after_parent_exit(self) -> None:
         """Keep serving after the parent process dies, until a new replica takes over or a timeout passes."""
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # no parent is left to stop this process
         clock, config = SystemClock(), self._spec.config
@@ -203,43 +203,46 @@ class SoleChild(ServingChild):
     def __init__(self, channel: ProcessChannel, spec: ServingProcessSpec) -> None:
         threading.Thread(target=_exit_with_parent, args=(channel,), daemon=True).start()
         super().__init__(channel, spec)
-        self._reporting = threading.Lock()
-        self._polled = 0
+        self._report_lock = threading.Lock()
+        self._last_poll_number = 0
         self._is_listening = False
         self._models = ModelSet(
-            self._predictor, self._server, SystemClock(), lambda: self._report(has_changed=True)
+            self._predictor,
+            self._server,
+            SystemClock(),
+            lambda: self._send_report(has_changed=True),
         )
 
-    def _obey(self, message: object) -> None:
+    def _handle_command(self, message: object) -> None:
         match message:
             case Poll(number):
-                self._polled = number
-                self._report()
+                self._last_poll_number = number
+                self._send_report()
             case ServedModels():
-                self._models.turn_to(message)
+                self._models.set_desired_models(message)
             case GetReady():
-                self._server.get_ready()
+                self._server.warm_up()
             case Listen() if not self._is_listening:
                 self._is_listening = True
                 self._server.start()
             case Reload():
-                read_all_again()
+                force_reload_all()
             case _:
-                super()._obey(message)
+                super()._handle_command(message)
 
     def _on_first_model(self) -> None:
         """Do nothing, because the parent decides when to listen."""
 
-    def _report(self, *, has_changed: bool = False) -> None:
-        with self._reporting, suppress(OSError):
+    def _send_report(self, *, has_changed: bool = False) -> None:
+        with self._report_lock, suppress(OSError):
             # The number is read first, so that the rest is at least as new as that poll.
-            polled, models = self._polled, self._models
+            polled, models = self._last_poll_number, self._models
             metrics = list(self._server.metrics.registry.collect())
             self._channel.send(
-                ProcessState(polled, metrics, models.report(), models.awaits_live, has_changed)
+                ProcessState(polled, metrics, models.report(), models.is_loading_live, has_changed)
             )
 
-    def _outlive(self) -> None:
+    def _serve_after_parent_exit(self) -> None:
         """Do nothing, so that a restarted job finds its ports free."""
 
 

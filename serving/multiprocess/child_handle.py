@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from trilith.base.process_channel import MOST_FILES, Parcel, ProcessChannel
+from trilith.base.process_channel import MOST_FILES, ProcessChannel, SharedPayload
 from trilith.serving.multiprocess.process_messages import SharedSegments
 
 if TYPE_CHECKING:
@@ -31,22 +31,24 @@ class ServingProcess:
     is_serving: bool = False
     heard_s: float | None = None
 
-    def give(self, newest: ShardSet, parcel: Parcel, files: Mapping[int, int]) -> bool:
+    def send_shards(
+        self, newest: ShardSet, parcel: SharedPayload, files: Mapping[int, int]
+    ) -> bool:
         """Send the newest model shards to the process. Return False if that must be tried again."""
         new = [number for number in files if number not in self.known]
         for start in range(0, len(new), MOST_FILES):
             numbers = new[start : start + MOST_FILES]
             opened = [files[number] for number in numbers]
-            if not self.offer(SharedSegments(numbers), opened):
+            if not self.try_send(SharedSegments(numbers), opened):
                 return False
             self.known.update(numbers)
-        if not self.offer(parcel):
+        if not self.try_send(parcel):
             return False
         self.known &= files.keys()
         self.reported = newest
         return True
 
-    def offer(self, message: object, files: Sequence[int] = ()) -> bool:
+    def try_send(self, message: object, files: Sequence[int] = ()) -> bool:
         """Send a message unless that would block or the process has exited. Return whether it was sent."""
         try:
             return self.channel.send(message, files, wait=False)

@@ -19,7 +19,7 @@ from trilith.base.forking import start_fork_server
 from trilith.base.machine import thread_names
 from trilith.base.process_channel import ProcessChannel
 from trilith.base.system import exit_with_parent
-from trilith.serving.multiprocess.fork_server import serve
+from trilith.serving.multiprocess.fork_server import serve_fork_requests
 
 if TYPE_CHECKING:
     import socket
@@ -35,7 +35,7 @@ MODULE = "trilith.serving.multiprocess.fork_server"
 
 @dataclass(slots=True)
 class ForkServer:
-    """A running fork server. is_warming_up: It has yet to reply to the model from warm_up_forked()."""
+    """A running fork server. is_warming_up: It has yet to reply to the model from warm_up_fork_servers()."""
 
     process: subprocess.Popen[bytes] | ForkedProcess
     channel: ProcessChannel
@@ -50,29 +50,31 @@ class ForkedProcess:
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self._waiting = threading.Lock()
+        self._wait_lock = threading.Lock()
         self._has_ended = False
 
     def poll(self) -> int | None:
         """Return None while the process is running, and 0 once it has exited."""
-        if self._waiting.acquire(blocking=False):  # otherwise a thread is waiting, so it still runs
+        if self._wait_lock.acquire(
+            blocking=False
+        ):  # otherwise a thread is waiting, so it still runs
             try:
-                self._look(os.WNOHANG)
+                self._check_exited(os.WNOHANG)
             finally:
-                self._waiting.release()
+                self._wait_lock.release()
         return 0 if self._has_ended else None
 
     def wait(self) -> int:
         """Block until the process has exited."""
-        with self._waiting:
-            self._look(0)
+        with self._wait_lock:
+            self._check_exited(0)
         return 0
 
     def kill(self) -> None:
         if self.poll() is None:
             os.kill(self.pid, signal.SIGKILL)
 
-    def _look(self, options: int) -> None:
+    def _check_exited(self, options: int) -> None:
         if not self._has_ended:
             self._has_ended = os.waitpid(self.pid, options)[0] != 0
 
@@ -90,19 +92,19 @@ def fork_early() -> bool:
     gc.freeze()  # garbage collection writes to every object, which would copy their pages
     with theirs:
         if (pid := os.fork()) == 0:
-            _serve(theirs)
+            _run_fork_server(theirs)
     _ready.append(ForkServer(ForkedProcess(pid), channel))
     return True
 
 
-def start_early() -> None:
+def start_server_early() -> None:
     """Create a fork server like fork_early(), or else as a new interpreter that loads in the background."""
     with suppress(OSError):  # the ForkClient tries again, and reports the error
         if not fork_early():
             _ready.append(ForkServer(*start_fork_server(MODULE)))
 
 
-def warm_up_forked(spec: ServingProcessSpec) -> None:
+def warm_up_fork_servers(spec: ServingProcessSpec) -> None:
     """Let the fork servers that were created early load a model's kernels while this process loads its own."""
     for server in _ready:
         with suppress(OSError):  # the ForkClient reports a dead fork server
@@ -111,20 +113,20 @@ def warm_up_forked(spec: ServingProcessSpec) -> None:
             server.is_warming_up = True
 
 
-def stop_forked() -> None:
+def stop_fork_servers() -> None:
     """Stop the fork servers that were created early and that no ForkClient has taken."""
-    while server := take_forked():
+    while server := take_fork_server():
         server.process.kill()
         server.process.wait()
-        server.channel.end()
+        server.channel.shutdown()
 
 
-def take_forked() -> ForkServer | None:
+def take_fork_server() -> ForkServer | None:
     """Return a fork server that was created early, or None if all are taken."""
     return _ready.pop() if _ready else None
 
 
-def _serve(end: socket.socket) -> NoReturn:
+def _run_fork_server(end: socket.socket) -> NoReturn:
     """Run the fork server in the forked child, after closing all inherited files except standard error."""
     try:
         exit_with_parent()
@@ -136,6 +138,6 @@ def _serve(end: socket.socket) -> NoReturn:
         os.dup2(nothing, 1)  # readers of the parent's stdout must see EOF
         os.closerange(3, end.fileno())
         os.closerange(end.fileno() + 1, os.sysconf("SC_OPEN_MAX"))
-        serve(ProcessChannel(end))
+        serve_fork_requests(ProcessChannel(end))
     finally:
         os._exit(0)

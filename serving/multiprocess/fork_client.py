@@ -8,9 +8,14 @@ import threading
 from typing import TYPE_CHECKING
 
 from trilith.base.forking import start_fork_server
-from trilith.base.priority import at_serving_priority
+from trilith.base.priority import start_at_serving_priority
 from trilith.serving.errors import ServerStartError
-from trilith.serving.multiprocess.early_fork import MODULE, ForkedProcess, ForkServer, take_forked
+from trilith.serving.multiprocess.early_fork import (
+    MODULE,
+    ForkedProcess,
+    ForkServer,
+    take_fork_server,
+)
 from trilith.serving.multiprocess.process_messages import StartFailed
 
 if TYPE_CHECKING:
@@ -35,7 +40,7 @@ class ForkClient:
 
     def __init__(self, spec: ServingProcessSpec) -> None:
         self._spec = spec
-        self._requesting = threading.Lock()
+        self._request_lock = threading.Lock()
         self._channel: ProcessChannel | None = None
         self._process: _Process | None = None
         self._stopped = False
@@ -48,16 +53,16 @@ class ForkClient:
 
     def fork(self, end: socket.socket) -> int:
         """Fork a serving process that uses the socket `end`, and return its PID. Raises ServerStartError."""
-        with self._requesting:
-            channel = self._channel or self._begin()
-            hangs = threading.Timer(self._spec.config.hang_timeout_s, self._kill)
+        with self._request_lock:
+            channel = self._channel or self._start_fork_server()
+            hangs = threading.Timer(self._spec.config.hang_timeout_s, self._kill_fork_server)
             hangs.daemon = True
             hangs.start()
             try:
                 channel.send(None, [end.fileno()])
                 pid: int = channel.receive()[0]
             except (OSError, EOFError) as error:
-                self._forget()
+                self._discard_fork_server()
                 raise ServerStartError(
                     "cannot start a serving process: the fork server died or did not respond"
                 ) from error
@@ -68,18 +73,18 @@ class ForkClient:
     def stop(self) -> None:
         """Stop the fork server, if it is running. No more processes can be forked afterward."""
         self._stopped = True
-        self._kill()  # unblocks any thread that waits for a reply
-        with self._requesting:
-            self._forget()
+        self._kill_fork_server()  # unblocks any thread that waits for a reply
+        with self._request_lock:
+            self._discard_fork_server()
 
-    def _begin(self) -> ProcessChannel:
-        server = take_forked() or at_serving_priority(
+    def _start_fork_server(self) -> ProcessChannel:
+        server = take_fork_server() or start_at_serving_priority(
             lambda: ForkServer(*start_fork_server(MODULE))
         )
         self._process = server.process
         self._channel = channel = server.channel
         if self._stopped:
-            self._kill()
+            self._kill_fork_server()
         try:
             if server.is_warming_up:
                 channel.receive()  # if that model failed, so will this one
@@ -92,34 +97,34 @@ class ForkClient:
         except Exception as error:  # noqa: BLE001  # whatever pickle raises for what it cannot take
             response = StartFailed(f"{type(error).__name__}: {error}")
         if isinstance(response, StartFailed):
-            self._forget()
+            self._discard_fork_server()
             hint = _OWN_FUNCTIONS if self._spec.features.computed else ""
             raise ServerStartError(f"cannot start the serving processes: {response.reason}{hint}")
         threading.Thread(
-            target=self._replace, args=(self._process,), name="fork-server", daemon=True
+            target=self._restart_on_exit, args=(self._process,), name="fork-server", daemon=True
         ).start()
         return channel
 
-    def _replace(self, process: _Process) -> None:
+    def _restart_on_exit(self, process: _Process) -> None:
         """Restart the fork server as soon as it dies, so that the next fork need not wait for seconds."""
         process.wait()
-        with self._requesting:
+        with self._request_lock:
             if self._stopped or self._process is not process:
                 return
             logger.warning("the fork server for serving processes died; starting a replacement")
-            self._forget()
+            self._discard_fork_server()
             try:
-                self._begin()
+                self._start_fork_server()
             except ServerStartError as error:
                 logger.warning("%s; will retry when the next serving process is needed", error)
 
-    def _forget(self) -> None:
+    def _discard_fork_server(self) -> None:
         if self._channel is not None:
-            self._channel.end()
+            self._channel.shutdown()
             self._channel = None
-        self._kill()
+        self._kill_fork_server()
 
-    def _kill(self) -> None:
+    def _kill_fork_server(self) -> None:
         process = self._process
         if process is not None:
             process.kill()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from trilith.base.allocator import return_freed_memory
+from trilith.base.allocator import release_memory_eagerly
 from trilith.base.forking import serve_forks
 from trilith.serving.multiprocess.child import ServingChild, SoleChild, warm_up_model
 from trilith.serving.multiprocess.process_messages import StartFailed
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def serve(channel: ProcessChannel | None = None) -> None:
+def serve_fork_requests(channel: ProcessChannel | None = None) -> None:
     """Warm up the model that the parent process describes, then fork a serving process on each request."""
     pa.set_memory_pool(pa.system_memory_pool())  # Arrow's own pool takes 4 MB for the first byte
     specs: list[ServingProcessSpec] = []
@@ -29,7 +29,7 @@ def serve(channel: ProcessChannel | None = None) -> None:
         try:
             if isinstance(spec, Exception):
                 raise spec  # noqa: TRY301
-            if not specs:  # otherwise warm_up_forked() has sent the model ahead
+            if not specs:  # otherwise warm_up_fork_servers() has sent the model ahead
                 warm_up_model(spec)
         except Exception as error:
             logger.exception("serving processes cannot start")
@@ -38,16 +38,16 @@ def serve(channel: ProcessChannel | None = None) -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap children as soon as they exit
         return None
 
-    def respond(own: ProcessChannel) -> None:
+    def run_child(own: ProcessChannel) -> None:
         spec = specs[-1]
-        if spec.is_sole:
+        if spec.is_only_process:
             SoleChild(own, spec).run()
         else:
-            return_freed_memory()
+            release_memory_eagerly()
             ServingChild(own, spec).run()
 
-    serve_forks(prepare, respond, channel)
+    serve_forks(prepare, run_child, channel)
 
 
 if __name__ == "__main__":
-    serve()
+    serve_fork_requests()

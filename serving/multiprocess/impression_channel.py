@@ -46,4 +46,4 @@ def write_impressions(channel: ProcessChannel, append: Callable[[pa.RecordBatch]
             except Exception as rejected:  # noqa: BLE001  # the sending process counts and logs it
                 error = (OSError if hasattr(rejected, "errno") else ServingError)(str(rejected))
             channel.send(error)
-    channel.end()
+    channel.shutdown()

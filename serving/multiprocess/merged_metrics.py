@@ -34,31 +34,35 @@ class MergedMetrics:
     def __init__(self, own: CollectorRegistry) -> None:
         self.registry = CollectorRegistry()
         self._own = own
-        self._adding = threading.Lock()
-        self._ended: Counter[_Key] = Counter()
-        self._running: dict[int, Counter[_Key]] = {}
-        self._of_live: dict[str, Metric] = {}
+        self._lock = threading.Lock()
+        self._exited_totals: Counter[_Key] = Counter()
+        self._live_totals: dict[int, Counter[_Key]] = {}
+        self._live_metrics: dict[str, Metric] = {}
         self.refresh: Callable[[], object] = lambda: None
         self.registry.register(self)
 
-    def count(self, process: int, metrics: Sequence[Metric], *, is_live: bool = False) -> None:
+    def update_process(
+        self, process: int, metrics: Sequence[Metric], *, is_live: bool = False
+    ) -> None:
         """Replace the stored metrics of a child process. is_live: Whether it holds the live model."""
-        counted = _counts(metrics)
-        self._of_live = {
+        counted = _additive_samples(metrics)
+        self._live_metrics = {
             metric.name: metric for metric in metrics if is_live and metric.name in _OF_LIVE
         }
-        with self._adding:
-            self._running[process] = counted
+        with self._lock:
+            self._live_totals[process] = counted
 
-    def end(self, process: int) -> None:
+    def retire_process(self, process: int) -> None:
         """Add an exited child process's counters to the permanent totals."""
-        with self._adding:
-            self._ended.update(self._running.pop(process, Counter()))
+        with self._lock:
+            self._exited_totals.update(self._live_totals.pop(process, Counter()))
 
-    def requests(self) -> RequestCounts:
+    def request_counts(self) -> RequestCounts:
         """Return the Predict request counts of all processes so far."""
-        with self._adding:
-            counted = [dict(counts) for counts in (*self._running.values(), self._ended)]
+        with self._lock:
+            counted = [
+                dict(counts) for counts in (*self._live_totals.values(), self._exited_totals)
+            ]
         return request_counts(
             (name, dict(labels), value)
             for counts in counted
@@ -68,13 +72,13 @@ class MergedMetrics:
     def collect(self) -> Iterator[Metric]:
         self.refresh()
         own = list(self._own.collect())
-        total = _counts(own)
-        with self._adding:
-            for counted in (*self._running.values(), self._ended):
+        total = _additive_samples(own)
+        with self._lock:
+            for counted in (*self._live_totals.values(), self._exited_totals):
                 total.update(counted)
         for metric in own:
             if metric.type not in _ADDED:
-                yield self._of_live.get(metric.name, metric)
+                yield self._live_metrics.get(metric.name, metric)
                 continue
             merged = Metric(metric.name, metric.documentation, metric.type)
             names = {sample.name for sample in metric.samples}
@@ -85,7 +89,7 @@ class MergedMetrics:
             yield merged
 
 
-def _counts(metrics: Iterable[Metric]) -> Counter[_Key]:
+def _additive_samples(metrics: Iterable[Metric]) -> Counter[_Key]:
     return Counter(
         {
             (sample.name, tuple(sorted(sample.labels.items()))): sample.value

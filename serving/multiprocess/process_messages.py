@@ -72,12 +72,12 @@ class Poll:
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
+class ProcessStarted:
     """Reports that a serving process has started. It carries the channel for impressions, if any are logged."""
 
 
 @dataclass(frozen=True, slots=True)
-class Serving:
+class FirstModelReceived:
     """A message in which a serving process tells its parent that it has received its first model."""
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.backoff import RetryDelays
 from trilith.base.errors import SpecError
-from trilith.base.process_channel import Parcel, ProcessChannel
+from trilith.base.process_channel import ProcessChannel, SharedPayload
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.grpc_tls import server_credentials
 from trilith.base.rpc.listening import PortUnavailableError
@@ -27,16 +27,16 @@ from trilith.serving.multiprocess.fork_client import ForkClient
 from trilith.serving.multiprocess.impression_channel import write_impressions
 from trilith.serving.multiprocess.merged_metrics import MergedMetrics
 from trilith.serving.multiprocess.process_messages import (
-    Begun,
+    FirstModelReceived,
     MetricsReport,
+    ProcessStarted,
     ServedSet,
-    Serving,
     StartFailed,
     Stop,
     Stopped,
     Withdraw,
 )
-from trilith.serving.multiprocess.shared_model import shared
+from trilith.serving.multiprocess.shared_model import describe_shared_shards
 from trilith.serving.multiprocess.shared_port import SharedPort
 from trilith.serving.replica.row_store import shared_stores
 from trilith.serving.server.metrics import ServingMetrics, serve_metrics
@@ -71,7 +71,7 @@ _FLUSH_S = 5.0
 
 
 @dataclass(slots=True)
-class Instance:
+class ProcessSlot:
     """The state of one supervised serving process across restarts. `process` is None while none is running.
 
     has_begun: A process has started at least once. has_finished: The last one finished all its requests.
@@ -101,7 +101,7 @@ class MultiprocessServer:
         orphaned_s: float | None = ORPHANED_S,
     ) -> None:
         """Create the server. See PredictServer for `impressions`, and ServingProcessSpec for `orphaned_s`."""
-        if not shared_stores(predictor.replica.stores):
+        if not shared_stores(predictor.replica.store_factories):
             raise ValueError(
                 "serving from several processes requires the replica's rows to be in shared memory"
             )
@@ -116,13 +116,13 @@ class MultiprocessServer:
         self._http_port: BoundPort | None = None
         self._fork_server: ForkClient | None = None
         self._page: WebServer | None = None
-        self._instances = [Instance(number) for number in range(config.processes or 1)]
+        self._instances = [ProcessSlot(number) for number in range(config.processes or 1)]
         self._threads: list[threading.Thread] = []
         self._changed = threading.Condition()
         self._newest: ShardSet | None = None
         self._fault: str | None = None
         self._stopping = False
-        self._attention_s = 0.0
+        self._stopwatch_s = 0.0
 
     @property
     def port(self) -> int:
@@ -157,15 +157,15 @@ class MultiprocessServer:
         return None if self._fork_server is None else self._fork_server.pid
 
     @property
-    def serving(self) -> int:
+    def serving_count(self) -> int:
         with self._changed:
             return sum(
                 instance.process.is_serving for instance in self._instances if instance.process
             )
 
-    def requests(self) -> RequestCounts:
+    def request_counts(self) -> RequestCounts:
         """Return the Predict request counts of all processes, as of about a second ago."""
-        return self._merged.requests()
+        return self._merged.request_counts()
 
     def start(self) -> None:
         """Start the processes, which listen as soon as there is a model. Raises ServerStartError."""
@@ -173,14 +173,14 @@ class MultiprocessServer:
         try:
             if config.tls is not None:
                 server_credentials(config.tls)
-            self._reserve()
-            self._fork_server = ForkClient(self._spec(self.port))
+            self._reserve_ports()
+            self._fork_server = ForkClient(self._build_process_spec(self.port))
             atexit.register(self.stop, 0.0)
-            self._begin(self._report)
-            self._begin(self._end_hung)
-            self._predictor.replica.when_changed(self._record)
+            self._start_thread(self._publish_loop)
+            self._start_thread(self._kill_hung_processes)
+            self._predictor.replica.set_change_listener(self._set_newest_version)
             for instance in self._instances:
-                self._begin(self._keep, instance)
+                self._start_thread(self._supervise_process, instance)
             with self._changed:
                 are_there = self._changed.wait_for(
                     lambda: self._fault or all(instance.has_begun for instance in self._instances),
@@ -193,9 +193,9 @@ class MultiprocessServer:
         except (PortUnavailableError, SpecError) as error:
             raise ServerStartError(str(error)) from error
 
-    def withdraw(self) -> None:
+    def mark_not_ready(self) -> None:
         """Report NOT_SERVING to health checks but keep serving, so that clients move to other servers."""
-        self._order(Withdraw())
+        self._broadcast(Withdraw())
 
     def stop(self, grace_s: float | None = None) -> bool:
         """Reject new requests, drain those in flight and stop all processes. Safe to call again.
@@ -206,7 +206,7 @@ class MultiprocessServer:
         with self._changed:
             self._stopping = True
             self._changed.notify_all()
-        self._order(Stop(grace_s))
+        self._broadcast(Stop(grace_s))
         until_s = self._clock.monotonic_s() + grace_s + _END_S
         until_s += 0.0 if self._impressions is None else _FLUSH_S
         with self._changed:
@@ -230,7 +230,7 @@ class MultiprocessServer:
         atexit.unregister(self.stop)
         return all(instance.has_finished for instance in self._instances)
 
-    def _reserve(self) -> None:
+    def _reserve_ports(self) -> None:
         """Reserve the server's ports. Raises PortUnavailableError or ServerStartError."""
         config = self.config
         self._port = SharedPort(config.host, config.port)
@@ -248,14 +248,14 @@ class MultiprocessServer:
                 shares_port=config.shares_port and self._orphaned_s is None,
             )
 
-    def _spec(self, port: int) -> ServingProcessSpec:
+    def _build_process_spec(self, port: int) -> ServingProcessSpec:
         predictor, replica = self._predictor, self._predictor.replica
         return ServingProcessSpec(
             features=predictor.spec,
             make_model=predictor.make_model,
             name=predictor.name,
             model=replica.model,
-            tables=shared_stores(replica.stores),
+            tables=shared_stores(replica.store_factories),
             config=replace(
                 self.config,
                 port=port,
@@ -268,20 +268,20 @@ class MultiprocessServer:
             orphaned_s=self._orphaned_s,
         )
 
-    def _begin(self, work: object, *args: object) -> None:
+    def _start_thread(self, work: object, *args: object) -> None:
         thread = threading.Thread(target=work, args=args, name="answering", daemon=True)  # type: ignore[arg-type]
         self._threads.append(thread)
         thread.start()
 
     # Each process slot has its own supervising thread.
 
-    def _keep(self, instance: Instance) -> None:
+    def _supervise_process(self, instance: ProcessSlot) -> None:
         """Run one serving process, and restart it with backoff whenever it exits, until shutdown."""
         failures = 0
         while True:
             begun_s = self._clock.monotonic_s()
             try:
-                self._attend(instance)
+                self._run_process_once(instance)
             except (ServerStartError, OSError) as error:
                 self._record_fault(str(error))
             if self._stopping:
@@ -290,10 +290,10 @@ class MultiprocessServer:
             failures = 0 if lasted_s >= _LASTING_S else failures + 1
             logger.warning("a serving process of %s exited; starting a replacement", self.target)
             with self._changed:
-                wait_s = _DELAYS.after(failures) if failures > 1 else 0.0
+                wait_s = _DELAYS.delay_after(failures) if failures > 1 else 0.0
                 self._changed.wait_for(lambda: self._stopping, wait_s)
 
-    def _attend(self, instance: Instance) -> None:
+    def _run_process_once(self, instance: ProcessSlot) -> None:
         """Start a process and handle its messages until it exits. Raises ServerStartError or OSError."""
         assert self._fork_server is not None  # noqa: S101  # start() has made it
         channel, theirs = ProcessChannel.pair()
@@ -301,11 +301,11 @@ class MultiprocessServer:
             with theirs:
                 process = ServingProcess(self._fork_server.fork(theirs), channel)
         except BaseException:
-            channel.end()
+            channel.shutdown()
             raise
         with self._changed:
             instance.process = process
-            self._greet(process)
+            self._initialize_process(process)
             self._changed.notify_all()
         try:
             if self._stopping:
@@ -313,10 +313,10 @@ class MultiprocessServer:
             while True:
                 message, files = channel.receive()
                 for file in files:
-                    self._write_impressions(file)
+                    self._start_impression_writer(file)
                 process.heard_s = None
-                self._hear(instance, process, message)
-                process.heard_s = self._attention_s
+                self._on_message(instance, process, message)
+                process.heard_s = self._stopwatch_s
         except EOFError:
             if not instance.has_begun and self._fault is None:
                 self._record_fault("a serving process exited while starting")
@@ -324,13 +324,13 @@ class MultiprocessServer:
             with self._changed:
                 instance.process = None
                 self._changed.notify_all()
-            self._merged.end(instance.number)
-            channel.end()
+            self._merged.retire_process(instance.number)
+            channel.shutdown()
 
-    def _greet(self, process: ServingProcess) -> None:
+    def _initialize_process(self, process: ServingProcess) -> None:
         """Send a new process whatever it needs before its first model."""
 
-    def _write_impressions(self, file: int) -> None:
+    def _start_impression_writer(self, file: int) -> None:
         """Start a thread that writes the impressions that arrive on a socket."""
         assert self._impressions is not None  # noqa: S101  # otherwise no process sends a socket
         given = ProcessChannel(socket.socket(fileno=file)), self._impressions.append
@@ -338,24 +338,26 @@ class MultiprocessServer:
             target=write_impressions, args=given, name="impressions", daemon=True
         ).start()
 
-    def _hear(self, instance: Instance, process: ServingProcess, message: object) -> None:
+    def _on_message(self, instance: ProcessSlot, process: ServingProcess, message: object) -> None:
         match message:
-            case Begun():
+            case ProcessStarted():
                 with self._changed:
                     instance.has_begun = True
                     self._changed.notify_all()
             case StartFailed(reason):
                 self._record_fault(reason)
-            case Serving():
+            case FirstModelReceived():
                 process.is_serving = True
-                if isinstance(self._port, SharedPort) and self.serving == len(self._instances):
-                    self._port.announce()
+                if isinstance(self._port, SharedPort) and self.serving_count == len(
+                    self._instances
+                ):
+                    self._port.mark_ready()
             case MetricsReport(metrics):
-                self._merged.count(instance.number, metrics)
+                self._merged.update_process(instance.number, metrics)
             case Stopped(finished):
                 instance.has_finished = finished
 
-    def _end_hung(self) -> None:
+    def _kill_hung_processes(self) -> None:
         """Kill serving processes that have gone silent. Their supervising threads start replacements."""
         attention = Stopwatch(self._clock, _PULSE_S)
         hung_s = max(self.config.hang_timeout_s, self._least_hung_s)
@@ -368,10 +370,10 @@ class MultiprocessServer:
                     for instance in self._instances
                     if (child := instance.process) and child.is_serving
                 ]
-            self._attention_s = attention.look()
+            self._stopwatch_s = attention.elapsed_s()
             for process in serving:
                 heard_s = process.heard_s
-                if heard_s is not None and self._attention_s - heard_s >= hung_s:
+                if heard_s is not None and self._stopwatch_s - heard_s >= hung_s:
                     logger.warning(
                         "a serving process of %s is not responding; killing it", self.target
                     )
@@ -387,43 +389,43 @@ class MultiprocessServer:
 
     # Forwarding the served model from the replica to all processes.
 
-    def _record(self, shards: ShardSet) -> None:
+    def _set_newest_version(self, shards: ShardSet) -> None:
         with self._changed:
             self._newest = shards
             self._changed.notify_all()
 
-    def _behind(self) -> list[ServingProcess]:
+    def _stale_processes(self) -> list[ServingProcess]:
         """Return the serving processes that have not received the newest model version."""
         running = [instance.process for instance in self._instances if instance.process]
         return [process for process in running if process.reported is not self._newest]
 
-    def _report(self) -> None:
+    def _publish_loop(self) -> None:
         """Send each new model version to every serving process, skipping versions that are already outdated."""
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._stopping or self._behind())
+                self._changed.wait_for(lambda: self._stopping or self._stale_processes())
                 if self._stopping:
                     return
-                newest, behind = self._newest, self._behind()
+                newest, behind = self._newest, self._stale_processes()
             assert newest is not None  # noqa: S101  # otherwise no process is behind
-            is_sent = self._give(newest, behind)
+            is_sent = self._send_version(newest, behind)
             with self._changed:
                 self._changed.notify_all()
                 if not is_sent:
                     self._changed.wait_for(lambda: self._stopping, _SLOW_S)
 
-    def _give(self, newest: ShardSet, behind: list[ServingProcess]) -> bool:
+    def _send_version(self, newest: ShardSet, behind: list[ServingProcess]) -> bool:
         """Send a model version to these processes. Return False if some must be tried again."""
-        reported, files = shared(newest)
+        reported, files = describe_shared_shards(newest)
         try:
-            parcel = Parcel(ServedSet(reported))
+            parcel = SharedPayload(ServedSet(reported))
         except OSError:  # this process is short of files or memory
             return False
-        sent = [process.give(newest, parcel, files) for process in behind]
+        sent = [process.send_shards(newest, parcel, files) for process in behind]
         return all(sent)
 
-    def _order(self, message: object) -> None:
+    def _broadcast(self, message: object) -> None:
         with self._changed:
             running = [instance.process for instance in self._instances if instance.process]
         for process in running:
-            process.offer(message)
+            process.try_send(message)

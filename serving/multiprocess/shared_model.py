@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.serving.replica.freshness import ShardVersion  # noqa: TC001  # pickled by its name
 from trilith.serving.replica.row_memory import RowMemory
 from trilith.serving.replica.row_store import RowReader, ServingTable, TableStore, TableStores
-from trilith.serving.replica.shard_set import ReplicaShard, ShardSet, owner_of
+from trilith.serving.replica.shard_set import ReplicaShard, ShardSet, make_shard_router
 from trilith.serving.replica.shard_tables import TableReaders
 
 if TYPE_CHECKING:
@@ -36,14 +36,17 @@ class SharedShard:
     end_bucket: int | None = None  # set for the shards in ShardSet.interim
 
 
-def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
+def describe_shared_shards(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
     """Return a picklable description of the model shards, and their shared-memory file descriptors by ID.
 
     The caller must not close the descriptors. Raises TypeError if a table is not in shared memory.
     """
     reported: list[SharedShard] = []
     files: dict[int, int] = {}
-    for end, shard in [*((None, shard) for shard in shards.present()), *shards.interim.items()]:
+    for end, shard in [
+        *((None, shard) for shard in shards.loaded_shards()),
+        *shards.interim.items(),
+    ]:
         rows: dict[str, SharedRows] = {}
         for name, store in shard.tables.readers.items():
             if not isinstance(store, TableStore) or store.memory.fd is None:
@@ -71,8 +74,8 @@ class AttachedRows:
             for name, rows in shard.rows.items():
                 reader = self._readers.get(rows.memory)
                 if reader is None:
-                    file, stride = files[rows.memory], rows.table.form.stride
-                    memory = RowMemory.attached(file, rows.capacity_rows, stride)
+                    file, stride = files[rows.memory], rows.table.row_format.stride
+                    memory = RowMemory.attach_readonly(file, rows.capacity_rows, stride)
                     reader = RowReader(rows.table, memory)
                 here[name] = readers[rows.memory] = reader
                 stores[name] = TableStores(rows.table)
@@ -82,4 +85,4 @@ class AttachedRows:
             else:
                 interim[shard.end_bucket] = attached
         self._readers = readers
-        return ShardSet(tuple(shards), stores, owner_of(len(shards)), interim)
+        return ShardSet(tuple(shards), stores, make_shard_router(len(shards)), interim)

@@ -9,10 +9,14 @@ from __future__ import annotations
 import socket
 from contextlib import ExitStack, suppress
 
-from trilith.base.process_channel import maker_of
+from trilith.base.process_channel import socket_creator_pid
 from trilith.base.rpc.addresses import join_host_port
-from trilith.base.rpc.listening import PortUnavailableError, take_over, why_unavailable
-from trilith.serving.server.port_claims import claim_first
+from trilith.base.rpc.listening import (
+    PortUnavailableError,
+    explain_bind_failure,
+    stop_startup_server,
+)
+from trilith.serving.server.port_claims import claim_unused_port
 
 # The number of processes that can probe for a successor, since their connections are never accepted.
 _BACKLOG = 1_024
@@ -31,7 +35,7 @@ class BoundPort:
         self._claims = ExitStack()
         if port and only_if_free:
             return
-        take_over(host, port)
+        stop_startup_server(host, port)
         name = host.strip("[]")
         try:
             found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -44,7 +48,7 @@ class BoundPort:
             self.port = self._sockets[0].getsockname()[1]
         except (OSError, UnicodeError) as error:
             self.release()
-            raise PortUnavailableError(why_unavailable(host, port, error)) from error
+            raise PortUnavailableError(explain_bind_failure(host, port, error)) from error
 
     def release(self) -> None:
         """Release the port. Safe to call again."""
@@ -66,15 +70,15 @@ class SharedPort(BoundPort):
         self._name = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._sockets.append(self._name)
         try:
-            self._name.bind(_name_of(host, self.port))
-            claim_first(host, self.port, self._claims)
+            self._name.bind(_abstract_socket_name(host, self.port))
+            claim_unused_port(host, self.port, self._claims)
         except (OSError, PortUnavailableError) as error:
             self.release()
             raise PortUnavailableError(
                 f"{join_host_port(host, self.port)} cannot be listened on: another replica is serving there"
             ) from error
 
-    def announce(self) -> None:
+    def mark_ready(self) -> None:
         """Signal that this replica is serving, so that processes left over from a crashed replica can exit."""
         self._name.listen(_BACKLOG)
 
@@ -87,11 +91,11 @@ def is_served(host: str, port: int, *, not_by: int = 0) -> bool:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as requesting:
         requesting.setblocking(False)
         with suppress(OSError):
-            requesting.connect(_name_of(host, port))
-            return maker_of(requesting) != not_by
+            requesting.connect(_abstract_socket_name(host, port))
+            return socket_creator_pid(requesting) != not_by
     return False
 
 
-def _name_of(host: str, port: int) -> bytes:
+def _abstract_socket_name(host: str, port: int) -> bytes:
     """Return an abstract socket name, which disappears with the process that holds it."""
     return f"\0trilith-replica/{join_host_port(host, port)}".encode()

@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING
 
 import cloudpickle
 
-from trilith.base.rpc.listening import take_over
+from trilith.base.rpc.listening import stop_startup_server
 from trilith.base.watched_files import reload_listeners
 from trilith.serving.errors import ServerStartError
 from trilith.serving.multiprocess.process_messages import (
+    FirstModelReceived,
     GetReady,
     Listen,
     Poll,
     ProcessState,
     Reload,
-    Serving,
     StartFailed,
     Withdraw,
 )
 from trilith.serving.multiprocess.process_pool import START_S, MultiprocessServer
 from trilith.serving.multiprocess.shared_port import BoundPort
-from trilith.serving.server.model_set import status_of
+from trilith.serving.server.model_set import model_status
 from trilith.serving.server.served_models import ModelsReport
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.serving.config import ServingConfig
     from trilith.serving.multiprocess.child_handle import ServingProcess
-    from trilith.serving.multiprocess.process_pool import Instance
+    from trilith.serving.multiprocess.process_pool import ProcessSlot
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.server.impressions import ImpressionSink
     from trilith.serving.server.served_models import ServedModels
@@ -76,9 +76,9 @@ class SoleProcessServer(MultiprocessServer):
         self._on_change = on_change
         self._polls = itertools.count(1)
         self._state = ProcessState(0, (), ModelsReport(), awaits_live=False)
-        self._wanted: ServedModels | None = None
+        self._desired_models: ServedModels | None = None
         self._is_listening = self._has_listened = self._is_withdrawn = False
-        self._merged.refresh = self._poll
+        self._merged.refresh = self._poll_child
 
     @property
     def fault(self) -> str | None:
@@ -88,75 +88,75 @@ class SoleProcessServer(MultiprocessServer):
     def launch(self) -> None:
         """Start the child, which does not listen before start(). Raises ServerStartError."""
         super().start()
-        reload_listeners.append(self._reload)
+        reload_listeners.append(self._request_reload)
 
-    def get_ready(self) -> None:
+    def warm_up(self) -> None:
         """Warm up before start(), so that even the first request is fast. Raises ServerStartError."""
         self.wait_serving(START_S)
-        self._call(GetReady())
+        self._send_and_wait(GetReady())
 
     def start(self) -> None:
         """Start listening. Raises ServerStartError if an address or the certificate is unusable."""
         config = self.config
         self._serve_metrics()
-        take_over(config.host, config.port)
+        stop_startup_server(config.host, config.port)
         if config.http_port is not None:
-            take_over(config.http_host, config.http_port)
+            stop_startup_server(config.http_host, config.http_port)
         self._is_listening = True
-        self._call(Listen())
+        self._send_and_wait(Listen())
         self._has_listened = True
 
     def wait_serving(self, timeout_s: float) -> None:
         """Wait until the child has received the model and warmed up, or the timeout passes."""
         with self._changed:
-            self._changed.wait_for(lambda: self.serving or self._stopping, timeout_s)
+            self._changed.wait_for(lambda: self.serving_count or self._stopping, timeout_s)
 
-    def withdraw(self) -> None:
+    def mark_not_ready(self) -> None:
         self._is_withdrawn = True
-        super().withdraw()
+        super().mark_not_ready()
 
     def stop(self, grace_s: float | None = None) -> bool:
         with suppress(ValueError):
-            reload_listeners.remove(self._reload)
+            reload_listeners.remove(self._request_reload)
         return super().stop(grace_s)
 
     # The interface of ModelSet.
 
     @property
-    def awaits_live(self) -> bool:
+    def is_loading_live(self) -> bool:
         """Whether the main model comes from another job and is still in its initial load, without errors."""
-        state, wanted = self._state, self._wanted
+        state, wanted = self._state, self._desired_models
         return state.awaits_live or (wanted is not None and wanted.version != state.models.version)
 
-    def turn_to(self, wanted: ServedModels) -> None:
+    def set_desired_models(self, wanted: ServedModels) -> None:
         """Set the desired models without waiting for them to load."""
-        self._wanted = wanted
-        self._order(_WithClosures(wanted))
-        self._poll()
+        self._desired_models = wanted
+        self._broadcast(_WithClosures(wanted))
+        self._poll_child()
 
     def report(self) -> ModelsReport:
         """Return the child's models, once it serves the model version that this process has."""
-        self._poll()
+        self._poll_child()
         models = self._state.models
-        own = status_of(self._predictor, models.models[0].answers if models.models else 0)
+        own = model_status(self._predictor, models.models[0].answers if models.models else 0)
         return replace(models, models=(own, *models.models[1:]))
 
     # Talking to the child.
 
-    def _reserve(self) -> None:
+    def _reserve_ports(self) -> None:
         """Choose the free ports, if any, so that a replacement of the child listens on the same ones."""
         config = self.config
         self._port = BoundPort(config.host, config.port, only_if_free=True)
         if config.http_port is not None:
             self._http_port = BoundPort(config.http_host, config.http_port, only_if_free=True)
 
-    def _poll(self, timeout_s: float = _POLL_S) -> bool:
+    def _poll_child(self, timeout_s: float = _POLL_S) -> bool:
         """Wait until the child has handled all messages so far and reported its state. Return whether it has."""
         [instance] = self._instances
         with self._changed:
-            self._changed.wait_for(lambda: self._stopping or not self._behind(), timeout_s)
+            self._changed.wait_for(lambda: self._stopping or not self._stale_processes(), timeout_s)
             process, number = instance.process, next(self._polls)
-        if process is None or not process.offer(Poll(number)):
+        if process is None or not process.try_send(Poll(number)):
             return False
         with self._changed:
             self._changed.wait_for(
@@ -164,41 +164,45 @@ class SoleProcessServer(MultiprocessServer):
             )
             return self._state.poll >= number
 
-    def _call(self, message: object) -> None:
+    def _send_and_wait(self, message: object) -> None:
         """Send an order, and wait until the child has carried it out. Raises ServerStartError."""
-        self._order(message)
-        if not self._poll(START_S) and (self._fault or not self._stopping):
+        self._broadcast(message)
+        if not self._poll_child(START_S) and (self._fault or not self._stopping):
             raise ServerStartError(self._fault or "the serving process exited while starting")
 
-    def _reload(self) -> None:
-        self._order(Reload())
+    def _request_reload(self) -> None:
+        self._broadcast(Reload())
 
-    def _greet(self, process: ServingProcess) -> None:
+    def _initialize_process(self, process: ServingProcess) -> None:
         self._state = replace(self._state, models=ModelsReport(), awaits_live=False)
-        if self._wanted is not None:
-            process.offer(_WithClosures(self._wanted))
+        if self._desired_models is not None:
+            process.try_send(_WithClosures(self._desired_models))
         if self._is_withdrawn:
-            process.offer(Withdraw())
+            process.try_send(Withdraw())
 
-    def _behind(self) -> list[ServingProcess]:
+    def _stale_processes(self) -> list[ServingProcess]:
         # A new child must not serve the job's own model while it loads a promoted one.
         return [
-            process for process in super()._behind() if process.reported or not self.awaits_live
+            process
+            for process in super()._stale_processes()
+            if process.reported or not self.is_loading_live
         ]
 
-    def _hear(self, instance: Instance, process: ServingProcess, message: object) -> None:
+    def _on_message(self, instance: ProcessSlot, process: ServingProcess, message: object) -> None:
         match message:
             case ProcessState():
                 is_live_own = message.models.live in ("", self._predictor.name)
-                self._merged.count(instance.number, message.metrics, is_live=not is_live_own)
+                self._merged.update_process(
+                    instance.number, message.metrics, is_live=not is_live_own
+                )
                 with self._changed:
                     self._state = message
                     self._changed.notify_all()
                 if message.has_changed:
                     self._on_change()
-            case Serving():
+            case FirstModelReceived():
                 if self._is_listening:
-                    process.offer(Listen())  # for a replacement
+                    process.try_send(Listen())  # for a replacement
                 with self._changed:
                     process.is_serving, self._fault = True, None
                     self._changed.notify_all()
@@ -208,4 +212,4 @@ class SoleProcessServer(MultiprocessServer):
                     self._fault, self._stopping = reason, True
                     self._changed.notify_all()
             case _:
-                super()._hear(instance, process, message)
+                super()._on_message(instance, process, message)

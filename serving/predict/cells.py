@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.canonical import as_string
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.kernels import wire
 
@@ -39,7 +39,7 @@ class WireRequest(NamedTuple):
     shared: int
     fids: U64
 
-    def message(self) -> pb.PredictRequest:
+    def to_protobuf(self) -> pb.PredictRequest:
         """Decode the request into a regular protobuf message."""
         return pb.PredictRequest.FromString(self.body)
 
@@ -60,7 +60,9 @@ class WireRequest(NamedTuple):
         return context, max(0, len(self.body) - context) + self.words.nbytes + self.fids.nbytes
 
 
-def columns_of(requests: Sequence[WireRequest], of: I64, candidates: I64) -> dict[str, Column]:
+def cells_to_columns(
+    requests: Sequence[WireRequest], of: I64, candidates: I64
+) -> dict[str, Column]:
     """Return the columns that have a value in some row. Row i is candidates[i] of requests[of[i]].
 
     The requests must have the same `columns`.
@@ -78,13 +80,13 @@ def columns_of(requests: Sequence[WireRequest], of: I64, candidates: I64) -> dic
         if origins[:, at].any():
             is_own = origins[:, at] == wire.CANDIDATES
             cells = (firsts + at * sizes)[of] + candidates * is_own[of]
-            column = _column(kinds[cells], words[cells], bodies, body_starts)
+            column = _cells_to_column(kinds[cells], words[cells], bodies, body_starts)
             if column is not None:
                 found[name] = column
     return found
 
 
-def _column(kinds: U8, words: I64, bodies: U8, body_starts: I64) -> Column | None:
+def _cells_to_column(kinds: U8, words: I64, bodies: U8, body_starts: I64) -> Column | None:
     """Convert cells to a typed column, or to None if all are empty. Mixed types become strings."""
     counts = np.bincount(kinds, minlength=wire.TEXT + 1).tolist()
     used = [kind for kind in (wire.INTEGER, wire.NUMBER, wire.TEXT) if counts[kind]]
@@ -92,7 +94,9 @@ def _column(kinds: U8, words: I64, bodies: U8, body_starts: I64) -> Column | Non
     for kind in used:
         is_empty = None if counts[kind] == len(kinds) else kinds != kind
         if kind == wire.TEXT:
-            typed.append(_texts(np.where(kinds == kind, words, 0), is_empty, bodies, body_starts))
+            typed.append(
+                _cells_to_strings(np.where(kinds == kind, words, 0), is_empty, bodies, body_starts)
+            )
         else:
             values: Any = words if kind == wire.INTEGER else words.view(np.float64)
             typed.append(pa.array(values, mask=is_empty))
@@ -100,10 +104,10 @@ def _column(kinds: U8, words: I64, bodies: U8, body_starts: I64) -> Column | Non
         return typed[0] if typed else None
     rows = zip(*(array.to_pylist() for array in typed), strict=True)
     given = (next((value for value in row if value is not None), None) for row in rows)
-    return pa.array([text_of(value) for value in given], pa.string())
+    return pa.array([as_string(value) for value in given], pa.string())
 
 
-def _texts(words: I64, is_empty: Any, bodies: U8, body_starts: I64) -> Column:
+def _cells_to_strings(words: I64, is_empty: Any, bodies: U8, body_starts: I64) -> Column:
     begins = words >> 32
     lengths = (words & _LOW_HALF) - begins
     offsets = np.append(0, np.cumsum(lengths))

@@ -14,10 +14,10 @@ import pyarrow as pa
 from google.protobuf.message import DecodeError
 
 from trilith.base.jit.decorators import BRIEF
-from trilith.base.rpc.undecodable import decoded
+from trilith.base.rpc.undecodable import parse_message
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.columns.missing import USUAL_MISSING
-from trilith.model.columns.numbers import Numbers
+from trilith.model.columns.numbers import NumericColumn
 from trilith.model.columns.time_units import is_wrong_unit
 from trilith.model.features import DenseFeature, FidFeature
 from trilith.model.features.numeric import LARGEST_INPUT, Numeric
@@ -52,7 +52,7 @@ class RequestFeatures(NamedTuple):
     numbers: F32
     event_ts_us: int
 
-    def batch(self, layout: FeatureLayout) -> Batch:
+    def to_batch(self, layout: FeatureLayout) -> Batch:
         """Expand the features to one example per candidate. Multi-valued fields are empty."""
         size = self.size
         shared = np.repeat(self.fids[: self.shared], size)
@@ -64,7 +64,7 @@ class RequestFeatures(NamedTuple):
         }
         return Batch(size, columns, self.numbers, np.full(size, self.event_ts_us, np.int64))
 
-    def ids(self, number: int) -> U64:
+    def field_fids(self, number: int) -> U64:
         """Return the feature IDs of field `number`: one ID for a context field, or else one per candidate."""
         at = self.order.tolist().index(number)
         if at < self.shared:
@@ -78,7 +78,7 @@ class FastPathReader:
 
     def __init__(self, spec: FeatureSpec, max_candidates: int, max_ids: int | None) -> None:
         """Create a parser. Requests above max_candidates or max_ids are left to the general path."""
-        self._features = _Features(spec)
+        self._features = _FeatureExtractor(spec)
         self._max_candidates = max_candidates
         self._max_ids = max_ids
         self._fields = max(1, len(spec.layout.fields))
@@ -89,23 +89,23 @@ class FastPathReader:
     @staticmethod
     def can_read(spec: FeatureSpec) -> bool:
         """Return whether the fast path applies: no computed columns, and only stored lists and vectors."""
-        several = {feature.name for feature in spec.given if feature.has_many}
+        several = {feature.name for feature in spec.input_features if feature.has_many}
         return (
             not spec.computed
             and spec.missing == USUAL_MISSING
             and all(
-                feature.is_remembered and not feature.is_required and feature.name not in spec.held
+                feature.is_stateful and not feature.is_required and feature.name not in spec.held
                 if feature.reads == "values"
-                else several.isdisjoint(feature.members)
-                for feature in spec.given
+                else several.isdisjoint(feature.member_names)
+                for feature in spec.input_features
             )
         )
 
     def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:
         """Parse a request on the fast path if possible, or else with protobuf. Raises protobuf's DecodeError."""
-        return self._read(body) or decoded(pb.PredictRequest, body)
+        return self._parse_body(body) or parse_message(pb.PredictRequest, body)
 
-    def rehearsals(self) -> list[bytes]:
+    def warm_up_requests(self) -> list[bytes]:
         """Return warm-up requests that together exercise every kernel of the fast path."""
         columns = self._features.scalar_columns
         many = min(BRIEF + 1, self._max_candidates)
@@ -119,13 +119,13 @@ class FastPathReader:
             for own, size in ((len(columns), 2), (1, 2), (1, many))
         ]
 
-    def features(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
+    def extract_features(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
         """Return the request's features at an event time, or None if it needs the general path."""
         if request.event_ts_us is not None and is_wrong_unit(request.event_ts_us):
             return None  # serving.predict.query reports it
         return self._features.extract(request, event_ts_us)
 
-    def _read(self, body: bytes) -> WireRequest | None:
+    def _parse_body(self, body: bytes) -> WireRequest | None:
         data = np.frombuffer(body, np.uint8)
         outline = np.empty(wire.OUTLINE, np.int64)
         if not wire.read_outline(data, outline):
@@ -184,7 +184,7 @@ class FastPathReader:
         )
 
 
-class _Plain(NamedTuple):
+class _Categoricals(NamedTuple):
     """The column index and ID prefix of each categorical feature, and the aliases of missing values."""
 
     columns: I64
@@ -192,31 +192,32 @@ class _Plain(NamedTuple):
     aliases: U64
 
 
-class _Features:
+class _FeatureExtractor:
     """Extracts the model's features from a request that the fast path has parsed."""
 
     def __init__(self, spec: FeatureSpec) -> None:
         self.columns = spec.columns
-        self._at = {name: at for at, name in enumerate(self.columns)}
+        self._index_of = {name: at for at, name in enumerate(self.columns)}
         fields = {field.name: number for number, field in enumerate(spec.layout.fields)}
         varying = [
             feature
-            for feature in spec.given
+            for feature in spec.input_features
             if feature.reads != "values" and feature.name not in spec.held
         ]
         plain = [
             feature
-            for feature in spec.with_fids
+            for feature in spec.fid_features
             if feature.reads == "id" and feature.name not in spec.held
         ]
-        self.plain = _Plain(
+        self.plain = _Categoricals(
             np.array(
-                [self._at[column] for feature in plain for column in feature.columns], np.int64
+                [self._index_of[column] for feature in plain for column in feature.columns],
+                np.int64,
             ),
             np.array([slot_prefix(feature.name, feature.slot) for feature in plain], np.uint64),
             aliases(spec.missing),
         )
-        self._numbers = np.array([fields[feature.name] for feature in plain], np.int64)
+        self._field_indexes = np.array([fields[feature.name] for feature in plain], np.int64)
         names = {feature.name for feature in varying}
         self._others = [f for f in spec.in_dependency_order if f.reads != "id" and f.name in names]
         self._dense = [
@@ -225,60 +226,67 @@ class _Features:
             if isinstance(feature, DenseFeature)
         ]
         # The inputs and columns of the numbers that reach the model unchanged, and the other numbers.
-        raw = {at: self._at[feature.columns[0]] for at, feature in self._dense if _is_raw(feature)}
+        raw = {
+            at: self._index_of[feature.columns[0]]
+            for at, feature in self._dense
+            if _is_raw_number(feature)
+        }
         self._raw = np.array([[*raw], [*raw.values()]], np.int64)
         self._transformed = [(at, feature) for at, feature in self._dense if at not in raw]
         # Lists and vectors are filled in from stored state, unless a request gives them.
         listed = {
-            name for feature in spec.given if feature.reads == "values" for name in feature.columns
+            name
+            for feature in spec.input_features
+            if feature.reads == "values"
+            for name in feature.columns
         }
-        self._listed = [self._at[name] for name in listed]
+        self._list_columns = [self._index_of[name] for name in listed]
         self.scalar_columns = [name for name in self.columns if name not in listed]
-        self._held, self._unknown = _constants(spec, names)
+        self._constant_columns, self._unknown = _constant_inputs(spec, names)
         varying = [*self._others, *(feature for _, feature in self._dense)]
         read = dict.fromkeys(name for feature in varying for name in feature.columns)
-        self._read = [(name, self._at[name]) for name in read]
+        self._read_columns = [(name, self._index_of[name]) for name in read]
         self._fields = fields
 
     def extract(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
         size, shared = request.size, request.shared
-        if shared == UNUSUAL or (self._listed and request.origins[self._listed].any()):
+        if shared == UNUSUAL or (self._list_columns and request.origins[self._list_columns].any()):
             return None
         numbers = np.empty((size, len(self._unknown)), np.float32)
         numbers[:] = self._unknown
         found = RequestFeatures(
             size,
-            self._numbers[request.order],
+            self._field_indexes[request.order],
             shared,
-            request.fids[: shared + (len(self._numbers) - shared) * size],
+            request.fids[: shared + (len(self._field_indexes) - shared) * size],
             numbers,
             event_ts_us,
         )
-        if not self._others and not self._dense and not self._held:
+        if not self._others and not self._dense and not self._constant_columns:
             return found
-        return self._with_others(found, request, event_ts_us)
+        return self._add_other_features(found, request, event_ts_us)
 
     def _copy_numbers(self, request: WireRequest, out: F32) -> bool:
         """Copy all untransformed numbers at once. Return False if one is missing, very large or no number."""
         inputs, columns = self._raw
         varies = request.origins[columns] == wire.CANDIDATES
         cells = columns * request.size + np.arange(request.size)[:, None] * varies
-        values = _numbers(request.kinds[cells], request.words[cells])
+        values = _cells_to_numbers(request.kinds[cells], request.words[cells])
         if not np.abs(values).max() <= LARGEST_INPUT:
             return False
         out[:, inputs] = values
         return True
 
-    def _with_others(
+    def _add_other_features(
         self, found: RequestFeatures, request: WireRequest, event_ts_us: int
     ) -> RequestFeatures | None:
         """Add the numeric and derived features. Return None if the general parser must handle the request."""
         size = found.size
         # Columns in which the candidates differ.
         origins = request.origins.tolist()
-        own = {name for name, at in self._read if origins[at] == wire.CANDIDATES}
+        own = {name for name, at in self._read_columns if origins[at] == wire.CANDIDATES}
         once, per_candidate = (
-            _CellRows(request, self._at, own, rows, event_ts_us) for rows in (1, size)
+            _CellRows(request, self._index_of, own, rows, event_ts_us) for rows in (1, size)
         )
         are_copied = self._raw.size and self._copy_numbers(request, found.numbers)
         for at, number in self._transformed if are_copied else self._dense:
@@ -291,13 +299,13 @@ class _Features:
             names[number]: FidColumn(fids)
             for number, fids in zip(found.order.tolist(), (*firsts, *rest), strict=True)
         }
-        done |= self._held
+        done |= self._constant_columns
         for feature in self._others:
-            members = {name: done[name] for name in feature.members}
+            members = {name: done[name] for name in feature.member_names}
             is_shared = own.isdisjoint(feature.columns)
             if members and any(len(column.fids) > 1 for column in members.values()):
                 is_shared = False
-                members = {name: _repeated(column, size) for name, column in members.items()}
+                members = {name: _broadcast(column, size) for name, column in members.items()}
             done[feature.name] = feature.extract(once if is_shared else per_candidate, members)
         if once.is_odd or per_candidate.is_odd or once.rejections or per_candidate.rejections:
             return None
@@ -313,12 +321,16 @@ class _Features:
         )
 
 
-def _constants(spec: FeatureSpec, varying: Collection[str]) -> tuple[dict[str, FidColumn], F32]:
+def _constant_inputs(
+    spec: FeatureSpec, varying: Collection[str]
+) -> tuple[dict[str, FidColumn], F32]:
     """Return the IDs and the dense inputs that are the same in all requests. Other inputs are NaN."""
     nothing = pa.RecordBatch.from_pydict({name: pa.nulls(1) for name in ("\0", *spec.columns)})
     ids, numbers = {}, np.full(spec.dense_width, np.nan, np.float32)
-    for feature in (feature for feature in spec.given if feature.name not in varying):
-        rows = spec.held_rows.get(feature.name) or InputRows(nothing, np.zeros(1, np.int64))
+    for feature in (feature for feature in spec.input_features if feature.name not in varying):
+        rows = spec.fixed_inference_rows.get(feature.name) or InputRows(
+            nothing, np.zeros(1, np.int64)
+        )
         if isinstance(feature, DenseFeature):
             numbers[spec.layout.spans[feature.name]] = feature.extract(rows).reshape(-1)
         elif isinstance(feature, FidFeature) and not feature.has_many:
@@ -326,19 +338,19 @@ def _constants(spec: FeatureSpec, varying: Collection[str]) -> tuple[dict[str, F
     return ids, numbers
 
 
-def _is_raw(feature: DenseFeature) -> bool:
+def _is_raw_number(feature: DenseFeature) -> bool:
     if not isinstance(feature, Numeric):
         return False
     return (feature.transform, feature.mean, feature.scale) == ("none", None, None)
 
 
-def _numbers(kinds: U8, words: I64) -> F64:
+def _cells_to_numbers(kinds: U8, words: I64) -> F64:
     """Return the values of a request's cells, with NaN for those that hold no number."""
     integers = np.where(kinds == wire.INTEGER, words, np.nan)
     return np.where(kinds == wire.NUMBER, words.view(np.float64), integers)
 
 
-def _repeated(column: FidColumn, size: int) -> FidColumn:
+def _broadcast(column: FidColumn, size: int) -> FidColumn:
     return FidColumn(np.repeat(column.fids, size)) if len(column.fids) == 1 else column
 
 
@@ -366,7 +378,7 @@ class _CellRows(InputRows):
         self._places = places
         self._own = own
 
-    def numbers(self, feature: str, name: str) -> Numbers:  # noqa: ARG002
+    def numeric_column(self, feature: str, name: str) -> NumericColumn:  # noqa: ARG002
         begin = self._places[name] * self._request.size
         # A shared value occupies a single cell.
         count = self.size if name in self._own else 1
@@ -374,5 +386,5 @@ class _CellRows(InputRows):
         kinds, words = self._request.kinds[cells], self._request.words[cells]
         if (kinds == wire.TEXT).any():
             self.is_odd = True
-        values = _numbers(kinds, words)
-        return Numbers(values if count == self.size else np.repeat(values, self.size))
+        values = _cells_to_numbers(kinds, words)
+        return NumericColumn(values if count == self.size else np.repeat(values, self.size))

@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.batch import FidColumn
-from trilith.model.columns.arrow import lists_of
-from trilith.model.columns.values import identifiers
+from trilith.model.columns.arrow import as_lists
+from trilith.model.columns.values import to_identifiers
 from trilith.model.features.entries import is_missing
 from trilith.model.features.history import Histories, History
 from trilith.model.fids import column_fids, slot_prefix
@@ -34,41 +34,43 @@ def user_histories(spec: FeatureSpec) -> list[History]:
 
 def guest_fids(spec: FeatureSpec, guest: str) -> U64:
     """Return a guest's feature ID as a user (uint64[1]). The features must include a user's history."""
-    [user] = (feature for feature in spec.with_fids if feature.name == user_histories(spec)[0].by)
-    return _fids(spec, slot_prefix(user.name, user.slot), pa.array([guest]))
+    [user] = (
+        feature for feature in spec.fid_features if feature.name == user_histories(spec)[0].by
+    )
+    return _hash_to_fids(spec, slot_prefix(user.name, user.slot), pa.array([guest]))
 
 
-def given_items(spec: FeatureSpec, history: History, query: Query) -> U64:
+def query_history_items(spec: FeatureSpec, history: History, query: Query) -> U64:
     """Return the feature IDs of the items that a query brings for a history, latest first."""
     fids = [np.empty(0, np.uint64)]
     prefix = slot_prefix(history.name, history.slot)
     if query.session and history in user_histories(spec):
-        fids.append(_fids(spec, prefix, pa.array(query.session[::-1], pa.string())))
+        fids.append(_hash_to_fids(spec, prefix, pa.array(query.session[::-1], pa.string())))
     if history.name in query.histories:
-        fids.append(_fids(spec, prefix, lists_of(query.histories[history.name]).values))
+        fids.append(_hash_to_fids(spec, prefix, as_lists(query.histories[history.name]).values))
     found = np.concatenate(fids)
     return found[~is_missing(found)]
 
 
-def with_given_histories(spec: FeatureSpec, batch: Batch, query: Query, pull: Pull) -> Batch:
+def add_query_histories(spec: FeatureSpec, batch: Batch, query: Query, pull: Pull) -> Batch:
     """Return a query's completed batch with the items that the query adds to its histories."""
     columns = dict(batch.columns)
     for histories in (enricher for enricher in spec.enrichers if isinstance(enricher, Histories)):
         for feature in histories.features:
             if query.guest and any(feature.by == own.by for own in user_histories(spec)[:1]):
                 guest = guest_fids(spec, query.guest)
-                merged = histories.merged(
+                merged = histories.merged_history(
                     feature, np.append(columns[feature.by].fids[:1], guest), pull
                 )
                 columns[feature.name] = merged.take(np.zeros(batch.size, np.int64))
-            if len(given := given_items(spec, feature, query)):
-                columns[feature.name] = _in_front(
+            if len(given := query_history_items(spec, feature, query)):
+                columns[feature.name] = _prepend_items(
                     given[: feature.last], columns[feature.name], feature.last
                 )
     return replace(batch, columns=columns)
 
 
-def _in_front(given: U64, stored: FidColumn, most: int) -> FidColumn:
+def _prepend_items(given: U64, stored: FidColumn, most: int) -> FidColumn:
     """Put items before each example's stored items. An item that is in both counts only as given."""
     indexes = np.arange(len(stored.lengths))
     is_kept = ~np.isin(stored.fids, given)
@@ -78,5 +80,5 @@ def _in_front(given: U64, stored: FidColumn, most: int) -> FidColumn:
     return FidColumn(fids[np.argsort(owners, kind="stable")], offsets).take(indexes, most)
 
 
-def _fids(spec: FeatureSpec, prefix: np.uint64, values: Column) -> U64:
-    return column_fids(prefix, identifiers(values)[0], spec.missing)
+def _hash_to_fids(spec: FeatureSpec, prefix: np.uint64, values: Column) -> U64:
+    return column_fids(prefix, to_identifiers(values)[0], spec.missing)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.columns.arrow import Lists
+from trilith.model.columns.arrow import ListColumn
 from trilith.serving.errors import FeatureValueError
 
 if TYPE_CHECKING:
@@ -74,11 +74,11 @@ def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
                     field, features=tuple(name for name in others if name != field.name)
                 )
                 before = fields.get(field.name)
-                fields[field.name] = field if before is None else _merged(before, field)
+                fields[field.name] = field if before is None else _merge_fields(before, field)
     return fields
 
 
-def column_of(sent: str, values: Sequence[object] | np.ndarray[Any, Any]) -> Column:
+def build_column(sent: str, values: Sequence[object] | np.ndarray[Any, Any]) -> Column:
     """Build an Arrow column of the type `sent` (see TYPES) from one value per example. None means missing."""
     column: Column = pa.array(values, _ARROW[sent])
     return column
@@ -95,10 +95,10 @@ def list_column(name: str, values: Column, lengths: I64) -> Column:
         )
     offsets = np.zeros(len(lengths) + 1, dtype=np.int64)
     np.cumsum(lengths, out=offsets[1:])
-    return Lists(offsets, values).column
+    return ListColumn(offsets, values).column
 
 
-def _merged(first: InputField, other: InputField) -> InputField:
+def _merge_fields(first: InputField, other: InputField) -> InputField:
     kinds = [first.kind, *([other.kind] if other.kind not in first.kind.split("+") else [])]
     return replace(
         first,

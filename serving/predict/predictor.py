@@ -12,19 +12,19 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base.jit.decorators import BRIEF
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Batch, FidColumn, Inputs
 from trilith.model.columns.computed import SUBJECT as COMPUTED
-from trilith.model.columns.values import shown
+from trilith.model.columns.values import format_scalar
 from trilith.model.errors import ModelError
 from trilith.model.explanation import explain
 from trilith.model.features.candidates import Candidates
 from trilith.model.features.enricher import Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
-from trilith.model.labeling.heads import OneHead
+from trilith.model.labeling.heads import SingleHeadView
 from trilith.model.loss import Loss, finite_predictions
-from trilith.model.model import prepare_to_serve
+from trilith.model.model import prepare_for_inference
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.platt import log_odds
 from trilith.ps.optimizers.kernels.floor import SLOPE
@@ -35,19 +35,19 @@ from trilith.serving.exploration.policies import (
     Optimistic,
     SlateRequest,
     Thompson,
-    choose,
+    sample_slate,
 )
 from trilith.serving.exploration.uncertainty import (
     Uncertainty,
     candidates_uncertainty,
-    own_estimator,
-    uncertainty,
+    core_estimator,
+    estimate_uncertainty,
 )
-from trilith.serving.predict.given_histories import with_given_histories
+from trilith.serving.predict.given_histories import add_query_histories
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import Query
 from trilith.serving.prediction import ExplainedPrediction, Prediction, ServedFeatures
-from trilith.serving.replica.evidence import is_evidence
+from trilith.serving.replica.evidence import is_evidence_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -99,11 +99,11 @@ class Predictor:
         self.spec = spec
         self.make_model = make_model
         self._clock = clock
-        self._idle: list[tuple[Pipeline, LookupBuilder]] = []
+        self._idle_pipelines: list[tuple[Pipeline, LookupBuilder]] = []
         self._table = next(iter(spec.tables), "")
         # Whether features that all candidates share can stay unexpanded (model.features.candidates).
         self._is_flat = len(spec.tables) == 1 and not any(
-            feature.is_remembered for feature in spec.given
+            feature.is_stateful for feature in spec.input_features
         )
         self.depends_on_slate = spec.statistics is not None and spec.statistics.depend_on_slate
         keys = {name for enricher in spec.enrichers for name in enricher.key_features}
@@ -113,13 +113,15 @@ class Predictor:
     @cached_property
     def has_own_uncertainty(self) -> bool:
         """Whether the model estimates its own uncertainty, as a bandit does."""
-        with self._tools() as (model, _):
-            return own_estimator(model) is not None
+        with self._borrow_pipeline() as (model, _):
+            return core_estimator(model) is not None
 
     @cached_property
     def default_policy(self) -> Policy:
         """The policy for requests that name none."""
-        explores = self.has_own_uncertainty or any(map(is_evidence, self.replica.stores))
+        explores = self.has_own_uncertainty or any(
+            map(is_evidence_table, self.replica.store_factories)
+        )
         return Optimistic() if explores else BEST_FIRST
 
     def predict(self, query: Query, wanted: SlateRequest | None = None) -> Prediction:
@@ -129,11 +131,11 @@ class Predictor:
         BadRequestError if the policy needs uncertainty estimates that the model lacks, or ServingError if the
         model's output is not finite.
         """
-        batch = self.batch_of(query)
-        item = None if self._item is None else self.spec.with_fids[self._item]
+        batch = self.build_batch(query)
+        item = None if self._item is None else self.spec.fid_features[self._item]
         if wanted and item and item.columns[0] not in query.context.schema.names:
             wanted = wanted._replace(items=batch.columns[item.name].fids)
-        return self.with_known(self.predict_batch(batch, wanted), batch)
+        return self.with_served_features(self.predict_batch(batch, wanted), batch)
 
     def explore(self, query: Query, explore: Explore, request_id: str) -> Prediction:
         """Score candidates and choose a slate, seeded by the request ID. Raises like predict()."""
@@ -148,22 +150,22 @@ class Predictor:
         """
         if query.size != 1 and not self.depends_on_slate:
             raise BadRequestError(f"Explain takes one candidate, but the request has {query.size}")
-        batch = select(self.batch_of(query), np.zeros(1, np.int64))
-        with self._tools() as (model, lookups):
-            return self._explained(batch, model, lookups, label)
+        batch = select_rows(self.build_batch(query), np.zeros(1, np.int64))
+        with self._borrow_pipeline() as (model, lookups):
+            return self._explain_batch(batch, model, lookups, label)
 
-    def _explained(
+    def _explain_batch(
         self, batch: Batch, model: Pipeline, lookups: LookupBuilder, label: str
     ) -> ExplainedPrediction:
         inputs, weights = self.inputs(batch, lookups)
         layout = self.spec.layout
         try:
-            head = OneHead(model, model.loss, label)
-            found = explain(head, inputs, layout, self.spec.unknown_inputs)
+            head = SingleHeadView(model, model.loss, label)
+            found = explain(head, inputs, layout, self.spec.neutral_inputs)
         except ModelError as error:
             raise BadRequestError(str(error)) from error
         if not np.isfinite(found.logit):
-            raise _not_finite(weights.version)
+            raise _non_finite_error(weights.version)
         unknown = {
             field.name: self.weights.read({field.table: np.unique(batch.columns[field.name].fids)})
             for field in layout.fields
@@ -177,7 +179,7 @@ class Predictor:
             unknown_fids={name: sum(read.unknown.values()) for name, read in unknown.items()},
         )
 
-    def batch_of(self, query: Query) -> Batch:
+    def build_batch(self, query: Query) -> Batch:
         """Extract and fill in the features of a query. Raises BadRequestError or FeatureValueError."""
         event_ts_us = np.full(query.size, query.event_ts_us, dtype=np.int64)
         try:
@@ -188,15 +190,15 @@ class Predictor:
         except ModelError as error:
             raise BadRequestError(str(error)) from error
         if extracted.rejections and not query.synthetic:
-            raise _unusable(extracted, candidates, context or query.context)
-        batch = self.completed(
+            raise _invalid_candidate_error(extracted, candidates, context or query.context)
+        batch = self.enrich_batch(
             Batch(extracted.size, extracted.columns, extracted.dense, event_ts_us)
         )
         if query.histories or query.session or query.guest:
-            return with_given_histories(self.spec, batch, query, self.pull)
+            return add_query_histories(self.spec, batch, query, self.pull)
         return batch
 
-    def completed(self, batch: Batch, slates: I64 | None = None) -> Batch:
+    def enrich_batch(self, batch: Batch, slates: I64 | None = None) -> Batch:
         """Return the batch with its statistics, histories and attributes. Raises NotReadyError.
 
         slates: The slate offsets, including the end of the last. If None, the batch is one slate.
@@ -205,64 +207,67 @@ class Predictor:
             return batch
         # By the wall clock, all windows of statistics would be empty after a pause in the stream.
         now_us = self.weights.read({}).version.newest_event_ts_us
-        with self._tools() as (_, lookups):
+        with self._borrow_pipeline() as (_, lookups):
             examples = Examples(batch, lookups, slates, now_us=now_us)
             self.spec.enrichment.run(examples, self.pull)
-        return examples.enriched()
+        return examples.to_batch()
 
     def pull(self, fids: Mapping[str, U64]) -> Mapping[str, F32]:
         """Return the rows of the given feature IDs, by table. Raises NotReadyError."""
         return self.weights.read(fids).rows
 
-    def with_known(self, found: Prediction, batch: Batch) -> Prediction:
+    def with_served_features(self, found: Prediction, batch: Batch) -> Prediction:
         """Attach the batch's stateful feature values to a prediction, for the impression log."""
         return (
             replace(found, known=ServedFeatures(self.spec, batch.columns, batch.dense))
-            if self.spec.is_live
+            if self.spec.is_stateful
             else found
         )
 
     def predict_batch(self, batch: Batch, wanted: SlateRequest | None = None) -> Prediction:
         """Score each example of a batch whose features are already extracted. See predict()."""
-        with self._tools() as (model, lookups):
+        with self._borrow_pipeline() as (model, lookups):
             inputs, weights = self.inputs(batch, lookups)
-            return self._prediction(model, model.forward(inputs), inputs, weights, wanted)
+            return self._build_prediction(model, model.forward(inputs), inputs, weights, wanted)
 
-    def estimate(self, batch: Batch) -> tuple[Prediction, F32, Uncertainty | None]:
+    def predict_with_uncertainty(self, batch: Batch) -> tuple[Prediction, F32, Uncertainty | None]:
         """Return a batch's prediction with its log odds and their uncertainty, for choose_slate()."""
-        with self._tools() as (model, lookups):
+        with self._borrow_pipeline() as (model, lookups):
             inputs, weights = self.inputs(batch, lookups)
             logits = model.forward(inputs)
-            found = self._prediction(model, logits, inputs, weights)
+            found = self._build_prediction(model, logits, inputs, weights)
             logits = _log_odds(model.loss, logits.copy(), found.probabilities)
-            return found, logits, self._uncertainty(model, inputs, weights)
+            return found, logits, self._compute_uncertainty(model, inputs, weights)
 
     def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
         """Fill in a batch's count, history and attribute features, and then score each example."""
-        return self.predict_batch(self.completed(batch, slates) if batch.size else batch)
+        return self.predict_batch(self.enrich_batch(batch, slates) if batch.size else batch)
 
     def logits(self, batch: Batch) -> F32:
         """Return an extracted batch's logits, float32[size] or [size, heads]. Raises NotReadyError."""
-        with self._tools() as (model, lookups):
+        with self._borrow_pipeline() as (model, lookups):
             return model.forward(self.inputs(batch, lookups)[0])
 
     def predict_features(
         self, features: RequestFeatures, wanted: SlateRequest | None = None
     ) -> Prediction:
         """Score the candidates of a request parsed by the fast path. See predict()."""
-        if wanted and self._item is not None and len(items := features.ids(self._item)) > 1:
+        if wanted and self._item is not None and len(items := features.field_fids(self._item)) > 1:
             wanted = wanted._replace(items=items)
         if not self._is_flat:
-            batch = self.completed(features.batch(self.spec.layout))
-            return self.with_known(self.predict_batch(batch, wanted), batch)
+            batch = self.enrich_batch(features.to_batch(self.spec.layout))
+            return self.with_served_features(self.predict_batch(batch, wanted), batch)
         table, known = self._table, None
-        tools = self._take_tools()
+        tools = self._acquire_pipeline()
         try:
             model, lookups = tools
             fids, places = lookups.unique(features.fids)
             weights = self.weights.read({table: fids})
             if self.spec.enrichers:
-                ids = {name: FidColumn(features.ids(at)) for name, at in self._key_fields.items()}
+                ids = {
+                    name: FidColumn(features.field_fids(at))
+                    for name, at in self._key_fields.items()
+                }
                 batch = Batch(features.size, ids, features.numbers, _NO_TIMES)
                 now_us = weights.version.newest_event_ts_us
                 examples = Examples(batch, lookups, now_us=now_us, is_scratch=True)
@@ -280,11 +285,11 @@ class Predictor:
                 weights.dense,
             )
             logits = model.forward_candidates(candidates)
-            return self._prediction(model, logits, candidates, weights, wanted, known)
+            return self._build_prediction(model, logits, candidates, weights, wanted, known)
         finally:
-            self._idle.append(tools)
+            self._idle_pipelines.append(tools)
 
-    def _prediction(
+    def _build_prediction(
         self,
         model: Pipeline,
         logits: F32,
@@ -297,10 +302,10 @@ class Predictor:
         loss = model.loss
         found = finite_predictions(loss, logits)
         if found is None:
-            raise _not_finite(weights.version)
+            raise _non_finite_error(weights.version)
         first, slate, spread = found[:, 0].copy() if loss.heads else found, None, None
         if wanted is not None:
-            spread = self._uncertainty(model, inputs, weights)
+            spread = self._compute_uncertainty(model, inputs, weights)
             is_binary = not (loss.heads or loss.of_numbers)
             own = None if spread is None else spread.own
             slate = choose_slate(
@@ -322,19 +327,21 @@ class Predictor:
             known=known,
         )
 
-    def _uncertainty(
+    def _compute_uncertainty(
         self, model: Pipeline, inputs: Inputs | Candidates, weights: ModelWeights
     ) -> Uncertainty | None:
-        if (estimate := own_estimator(model)) is not None:
+        if (estimate := core_estimator(model)) is not None:
             # The copies outlive the model's scratch memory.
             found = Uncertainty(*map(np.array, estimate()))
             if not math.isfinite(found.own.sum()):
-                raise _not_finite(weights.version)
+                raise _non_finite_error(weights.version)
             return found
         if isinstance(inputs, Candidates):
-            spread = candidates_uncertainty(inputs, self.replica.stores, self.weights)
+            spread = candidates_uncertainty(inputs, self.replica.store_factories, self.weights)
         else:
-            spread = uncertainty(self.spec.layout, inputs, self.replica.stores, self.weights)
+            spread = estimate_uncertainty(
+                self.spec.layout, inputs, self.replica.store_factories, self.weights
+            )
         if spread is not None and model.floors:  # policies then choose as without the floor
             spread.own[:] *= weights.dense[model.floors[0].variable][SLOPE]
         return spread
@@ -352,8 +359,8 @@ class Predictor:
         """
         single_row = pa.RecordBatch.from_arrays([pa.nulls(1)], names=["\0"])
         _touch_blas_memory()
-        with self._tools() as (model, _):
-            prepare_to_serve(model.core)
+        with self._borrow_pipeline() as (model, _):
+            prepare_for_inference(model.core)
         for kind in (pa.string(), pa.int64()):  # strings and integers use different kernels
             zero: Column = pa.array([0]).cast(kind)
             columns = [zero] * len(self.fields)
@@ -363,23 +370,23 @@ class Predictor:
         self.explain(query)
         self.explore(query, Explore(self.default_policy), "")
         policy = Thompson() if self.default_policy.needs_deviations else BEST_FIRST
-        choose(Explore(policy), np.zeros(BRIEF + 1), np.ones(BRIEF + 1), "")
+        sample_slate(Explore(policy), np.zeros(BRIEF + 1), np.ones(BRIEF + 1), "")
         return prediction
 
     @contextmanager
-    def _tools(self) -> Iterator[tuple[Pipeline, LookupBuilder]]:
+    def _borrow_pipeline(self) -> Iterator[tuple[Pipeline, LookupBuilder]]:
         """Borrow a model and a lookup builder for exclusive use."""
-        tools = self._take_tools()
+        tools = self._acquire_pipeline()
         try:
             yield tools
         finally:
-            self._idle.append(tools)
+            self._idle_pipelines.append(tools)
 
-    def _take_tools(self) -> tuple[Pipeline, LookupBuilder]:
+    def _acquire_pipeline(self) -> tuple[Pipeline, LookupBuilder]:
         try:
-            return self._idle.pop()
+            return self._idle_pipelines.pop()
         except IndexError:
-            return Pipeline.of(self.make_model()), LookupBuilder(self.spec.tables)
+            return Pipeline.from_model(self.make_model()), LookupBuilder(self.spec.tables)
 
 
 def choose_slate(wanted: SlateRequest, scores: F32, own: F64 | None, *, are_logits: bool) -> Slate:
@@ -407,7 +414,9 @@ def choose_slate(wanted: SlateRequest, scores: F32, own: F64 | None, *, are_logi
         kept, wanted = np.sort(order[is_kept]), wanted._replace(items=None)
         slate = choose_slate(wanted, scores[kept], own[kept], are_logits=are_logits)
         return replace(slate, candidates=kept[slate.candidates])
-    return choose(explore, scores.astype(np.float64), own, request_id, share, are_logits=are_logits)
+    return sample_slate(
+        explore, scores.astype(np.float64), own, request_id, share, are_logits=are_logits
+    )
 
 
 def _log_odds(loss: Loss, logits: F32, probabilities: F32) -> F32:
@@ -426,13 +435,13 @@ def _touch_blas_memory() -> None:
     np.matmul(square, square)
 
 
-def _not_finite(version: ModelVersion) -> ServingError:
+def _non_finite_error(version: ModelVersion) -> ServingError:
     return ServingError(
         f"the model's output is NaN or infinite at {version}; roll back to an earlier model version"
     )
 
 
-def _unusable(
+def _invalid_candidate_error(
     extracted: Extracted, candidates: pa.RecordBatch, context: pa.RecordBatch
 ) -> FeatureValueError:
     """Return the error for the first rejected candidate."""
@@ -443,7 +452,7 @@ def _unusable(
     value = columns.column(found.column)[row]
     if found.feature == COMPUTED:
         return FeatureValueError(
-            found.column, f"raised {shown(value)}", None if shared else candidate
+            found.column, f"raised {format_scalar(value)}", None if shared else candidate
         )
-    sent = f"; {shown(value)} was sent" if value.is_valid else ""
+    sent = f"; {format_scalar(value)} was sent" if value.is_valid else ""
     return FeatureValueError(found.column, f"{found.problem}{sent}", None if shared else candidate)

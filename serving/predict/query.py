@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.columns.arrow import lists_of
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.arrow import as_lists
+from trilith.model.columns.canonical import as_string
 from trilith.model.columns.time_units import is_wrong_unit, wrong_unit_message
 from trilith.model.features.history import History
 from trilith.serving.errors import BadRequestError, FeatureValueError
-from trilith.serving.predict.inputs import column_of, input_fields, list_column
+from trilith.serving.predict.inputs import build_column, input_fields, list_column
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -79,9 +79,9 @@ class QueryRules:
     histories: frozenset[str] = frozenset()
 
 
-def rules_of(spec: FeatureSpec, max_candidates: int, max_ids: int | None) -> QueryRules:
+def build_query_rules(spec: FeatureSpec, max_candidates: int, max_ids: int | None) -> QueryRules:
     """Return the rules for requests to a model with these features."""
-    also = frozenset(spec.counted_names)
+    also = frozenset(spec.counted_feature_names)
     histories = frozenset(feature.name for feature in spec.features if isinstance(feature, History))
     return QueryRules(input_fields(spec), max_candidates, max_ids, also, histories)
 
@@ -95,11 +95,11 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
     packed = request.HasField("packed")
     if packed and (request.candidates or request.context):
         raise BadRequestError("send either context and candidates, or packed, not both")
-    reader = _Reader(rules, ignore_unknown=request.ignore_unknown_features)
+    reader = _RequestReader(rules, ignore_unknown=request.ignore_unknown_features)
     if packed:
-        context, candidates, size = reader.packed(request.packed)
+        context, candidates, size = reader.parse_packed(request.packed)
     else:
-        context, candidates, size = reader.named(request.context, request.candidates)
+        context, candidates, size = reader.parse_row_wise(request.context, request.candidates)
     twice = next((name for name in candidates if name in context), None)
     if twice is not None:
         raise FeatureValueError(
@@ -114,7 +114,7 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
             )
         if name in context:
             histories[name] = context.pop(name)
-            if (count := len(lists_of(histories[name]).values)) > rules.max_candidates:
+            if (count := len(as_lists(histories[name]).values)) > rules.max_candidates:
                 raise FeatureValueError(
                     name,
                     f"has {count} items, but this server accepts at most {rules.max_candidates}",
@@ -124,19 +124,25 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
             context[name] = pa.nulls(1)
     candidates[_COUNT] = pa.nulls(size)
     time_us = _event_time(request, now_us)
-    return Query(_batch(candidates), _batch(context), time_us, rules.max_ids, histories=histories)
+    return Query(
+        _to_record_batch(candidates),
+        _to_record_batch(context),
+        time_us,
+        rules.max_ids,
+        histories=histories,
+    )
 
 
-def with_fields(query: Query, fields: Iterable[str]) -> Query:
+def ensure_fields(query: Query, fields: Iterable[str]) -> Query:
     """Return the query with each of these fields exactly once. A field that it lacks gets a missing value."""
     context: dict[str, Any] = dict.fromkeys(fields, pa.nulls(1))
     context.update(zip(query.context.schema.names, query.context.columns, strict=True))
     for name in query.candidates.schema.names:
         context.pop(name, None)  # a recommender leaves a missing item in the context
-    return replace(query, context=_batch(context))
+    return replace(query, context=_to_record_batch(context))
 
 
-def checked_size(size: int, max_candidates: int) -> int:
+def validate_candidate_count(size: int, max_candidates: int) -> int:
     """Return the candidate count `size`. Raises BadRequestError if it is zero or too large."""
     if size == 0:
         raise BadRequestError("the request has no candidates; send at least one")
@@ -149,7 +155,7 @@ def checked_size(size: int, max_candidates: int) -> int:
     return size
 
 
-def check_columns(count: int) -> None:
+def check_column_count(count: int) -> None:
     """Raise BadRequestError if a request has too many features."""
     if count > MOST_COLUMNS:
         raise BadRequestError(
@@ -158,7 +164,7 @@ def check_columns(count: int) -> None:
         )
 
 
-def _batch(columns: Mapping[str, Column]) -> pa.RecordBatch:
+def _to_record_batch(columns: Mapping[str, Column]) -> pa.RecordBatch:
     return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
 
 
@@ -170,28 +176,32 @@ def _event_time(request: pb.PredictRequest, now_us: int) -> int:
     return request.event_ts_us
 
 
-class _Reader:
+class _RequestReader:
     def __init__(self, rules: QueryRules, *, ignore_unknown: bool) -> None:
         self._fields = rules.fields
-        self._also, self._histories = rules.also, rules.histories
+        self._extra_fields, self._histories = rules.also, rules.histories
         self._max_candidates = rules.max_candidates
         self._ignore_unknown = ignore_unknown
 
-    def named(
+    def parse_row_wise(
         self, context: Mapping[str, pb.Value], candidates: Sequence[pb.Candidate]
     ) -> tuple[dict[str, Column], dict[str, Column], int]:
         """Parse a row-wise request into (context columns, candidate columns, candidate count)."""
-        check_columns(len(context))
-        size = checked_size(len(candidates), self._max_candidates)
-        shared = self._gather([context], shared=True)
-        columns = self._gather((candidate.features for candidate in candidates), size=size)
+        check_column_count(len(context))
+        size = validate_candidate_count(len(candidates), self._max_candidates)
+        shared = self._examples_to_columns([context], shared=True)
+        columns = self._examples_to_columns(
+            (candidate.features for candidate in candidates), size=size
+        )
         return shared, columns, size
 
-    def packed(self, packed: pb.PackedFeatures) -> tuple[dict[str, Column], dict[str, Column], int]:
+    def parse_packed(
+        self, packed: pb.PackedFeatures
+    ) -> tuple[dict[str, Column], dict[str, Column], int]:
         """Parse a packed request into (context columns, candidate columns, candidate count)."""
-        check_columns(len(packed.context) + len(packed.candidates))
-        sizes = {column.name: _examples(column) for column in packed.candidates}
-        size = checked_size(next(iter(sizes.values()), 0), self._max_candidates)
+        check_column_count(len(packed.context) + len(packed.candidates))
+        sizes = {column.name: _example_count(column) for column in packed.candidates}
+        size = validate_candidate_count(next(iter(sizes.values()), 0), self._max_candidates)
         for name, found in sizes.items():
             if found != size:
                 first = next(iter(sizes))
@@ -201,16 +211,16 @@ class _Reader:
                     "one entry per candidate",
                 )
         for column in packed.context:
-            if _examples(column) != 1:
+            if _example_count(column) != 1:
                 raise FeatureValueError(
                     column.name,
-                    f"has {_examples(column)} examples, but a context column must have exactly one",
+                    f"has {_example_count(column)} examples, but a context column must have exactly one",
                 )
-        return self._columns(packed.context), self._columns(packed.candidates), size
+        return self._packed_columns(packed.context), self._packed_columns(packed.candidates), size
 
-    def _knows(self, name: str, candidate: int | None) -> bool:
+    def _accepts_column(self, name: str, candidate: int | None) -> bool:
         """Return whether the model accepts a column. Raises FeatureValueError unless unknowns are ignored."""
-        if name in self._fields or name in self._also or name in self._histories:
+        if name in self._fields or name in self._extra_fields or name in self._histories:
             return True
         if self._ignore_unknown:
             return False
@@ -225,18 +235,18 @@ class _Reader:
             name, f"is not an input of this model, which accepts {known}{instead}", candidate
         )
 
-    def _gather(
+    def _examples_to_columns(
         self, examples: Iterable[Mapping[str, pb.Value]], *, size: int = 1, shared: bool = False
     ) -> dict[str, Column]:
         """Convert one name-to-value map per example into columns."""
-        found: dict[str, _Gathered] = {}
+        found: dict[str, _FeatureValues] = {}
         for i, example in enumerate(examples):
             for name, value in example.items():
                 gathered = found.get(name)
                 if gathered is None:
-                    if not self._knows(name, None if shared else i):
+                    if not self._accepts_column(name, None if shared else i):
                         continue
-                    gathered = found[name] = _Gathered(size)
+                    gathered = found[name] = _FeatureValues(size)
                 arm = value.WhichOneof("kind")
                 if arm is None:
                     raise FeatureValueError(
@@ -247,7 +257,7 @@ class _Reader:
                 gathered.put(i, arm, getattr(value, arm))
         return {name: gathered.column() for name, gathered in found.items()}
 
-    def _columns(self, columns: Iterable[pb.Column]) -> dict[str, Column]:
+    def _packed_columns(self, columns: Iterable[pb.Column]) -> dict[str, Column]:
         out: dict[str, Column] = {}
         for column in columns:
             if column.name in out:
@@ -255,49 +265,49 @@ class _Reader:
                     column.name,
                     "the feature appears in two columns of the request; send it only once",
                 )
-            if self._knows(column.name, None):
-                out[column.name] = _unpacked(column)
+            if self._accepts_column(column.name, None):
+                out[column.name] = _unpack_column(column)
         return out
 
 
-class _Gathered:
+class _FeatureValues:
     """The values of one feature, gathered from the examples that have it."""
 
     def __init__(self, size: int) -> None:
-        self._arms: set[str] = set()
+        self._oneof_cases: set[str] = set()
         self._values: list[Any] = [None] * size
 
     def put(self, example: int, arm: str, value: Any) -> None:
         """Store one example's value. `arm` is the oneof field of Value that holds it."""
-        self._arms.add(arm)
+        self._oneof_cases.add(arm)
         self._values[example] = value
 
     def column(self) -> Column:
         """Return the values as a typed column. Mixed types become strings."""
-        if self._arms.isdisjoint(_PLURALS):
-            if len(self._arms) == 1:
-                return column_of(next(iter(self._arms)), self._values)
-            return column_of("string", [text_of(value) for value in self._values])
-        several = [_listed(value) for value in self._values]
+        if self._oneof_cases.isdisjoint(_PLURALS):
+            if len(self._oneof_cases) == 1:
+                return build_column(next(iter(self._oneof_cases)), self._values)
+            return build_column("string", [as_string(value) for value in self._values])
+        several = [_as_sequence(value) for value in self._values]
         lengths = np.fromiter(map(len, several), dtype=np.int64, count=len(several))
         flat = [value for values in several for value in values]
-        kinds = {_PLURALS.get(arm, arm) for arm in self._arms}
+        kinds = {_PLURALS.get(arm, arm) for arm in self._oneof_cases}
         if len(kinds) == 1:
             (kind,) = kinds
-            values = column_of(kind, flat)
+            values = build_column(kind, flat)
         else:
-            values = column_of("string", [text_of(value) for value in flat])
+            values = build_column("string", [as_string(value) for value in flat])
         return list_column("", values, lengths)
 
 
-def _listed(value: Any) -> Sequence[Any]:
+def _as_sequence(value: Any) -> Sequence[Any]:
     if value is None:
         return ()
     several: Sequence[Any] | None = getattr(value, "values", None)
     return (value,) if several is None else several
 
 
-def _values(column: pb.Column) -> tuple[str, Sequence[Any]]:
+def _packed_values(column: pb.Column) -> tuple[str, Sequence[Any]]:
     """Return the type and the values of a packed column."""
     arm = column.WhichOneof("values")
     if arm is None:
@@ -305,12 +315,12 @@ def _values(column: pb.Column) -> tuple[str, Sequence[Any]]:
     return _PLURALS[arm], getattr(column, arm).values
 
 
-def _examples(column: pb.Column) -> int:
-    return len(column.lengths) or len(_values(column)[1])
+def _example_count(column: pb.Column) -> int:
+    return len(column.lengths) or len(_packed_values(column)[1])
 
 
-def _unpacked(column: pb.Column) -> Column:
-    sent, values = _values(column)
+def _unpack_column(column: pb.Column) -> Column:
+    sent, values = _packed_values(column)
     flat: Any = values
     if sent == "int":
         flat = np.fromiter(values, dtype=np.int64, count=len(values))
@@ -319,6 +329,6 @@ def _unpacked(column: pb.Column) -> Column:
     else:
         flat = list(values)
     if not column.lengths:
-        return column_of(sent, flat)
+        return build_column(sent, flat)
     lengths = np.fromiter(column.lengths, dtype=np.int64, count=len(column.lengths))
-    return list_column(column.name, column_of(sent, flat), lengths)
+    return list_column(column.name, build_column(sent, flat), lengths)

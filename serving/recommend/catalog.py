@@ -13,7 +13,7 @@ import numpy as np
 from trilith.ps.optimizers import Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table.spec import TableSpec
-from trilith.serving.kernels.search import TILE, best_products
+from trilith.serving.kernels.search import TILE, top_k_dot_products
 from trilith.serving.recommend.factors import NO_VALUE
 from trilith.serving.replica.row_store import RowChanges, TableStore
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.serving.recommend.factors import ItemFactors
 
 
-class Items(NamedTuple):
+class CatalogItems(NamedTuple):
     """The IDs, embeddings and attributes of the catalog's items. `is_there` is False at unused indexes."""
 
     fids: U64
@@ -36,33 +36,33 @@ class Items(NamedTuple):
         """Return the bias and embedding of the items at the indexes `places`, as float32[n, 1 + dim]."""
         return self.tiles[places // TILE, :, places % TILE]
 
-    def best(self, user_vector: F32, k: int, allowed: Bool) -> I64:
+    def top_k(self, user_vector: F32, k: int, allowed: Bool) -> I64:
         """Return the catalog indexes of the exact top k allowed items, best first."""
         scores, places = np.full(k, -np.inf, np.float32), np.full(k, -1)
         sums = np.empty(TILE, np.float32)
-        best_products(self.tiles.reshape(-1), user_vector, allowed, sums, scores, places)
+        top_k_dot_products(self.tiles.reshape(-1), user_vector, allowed, sums, scores, places)
         places = places[np.argsort(-scores, kind="stable")]
         return places[places >= 0]
 
-    def first(self, tiles: int) -> Items:
+    def first_tiles(self, tiles: int) -> CatalogItems:
         """Return a view of the first `tiles` * TILE catalog entries."""
         own = slice(tiles * TILE)
         attributes = {name: values[own] for name, values in self.attributes.items()}
-        return Items(self.fids[own], self.is_there[own], self.tiles[:tiles], attributes)
+        return CatalogItems(self.fids[own], self.is_there[own], self.tiles[:tiles], attributes)
 
-    def grown(self, tiles: int) -> Items:
+    def with_capacity(self, tiles: int) -> CatalogItems:
         """Return a copy with capacity for `tiles` * TILE items. Spare capacity uses no memory until written."""
         shapes = {name: values.shape[1:] for name, values in self.attributes.items()}
-        found = _no_items(tiles, self.tiles.shape[1], shapes)
+        found = _empty_items(tiles, self.tiles.shape[1], shapes)
         old, new = ((*items[:3], *items.attributes.values()) for items in (self, found))
         for before, after in zip(old, new, strict=True):
             after[: len(before)] = before
         return found
 
 
-def _no_items(tiles: int, width: int, attributes: Mapping[str, tuple[int, ...]]) -> Items:
+def _empty_items(tiles: int, width: int, attributes: Mapping[str, tuple[int, ...]]) -> CatalogItems:
     n = tiles * TILE
-    return Items(
+    return CatalogItems(
         np.zeros(n, np.uint64),
         np.zeros(n, np.bool_),
         np.zeros((tiles, width, TILE), np.float32),
@@ -70,7 +70,7 @@ def _no_items(tiles: int, width: int, attributes: Mapping[str, tuple[int, ...]])
     )
 
 
-def _widened(values: F64, width: int) -> F64:
+def _pad_to_width(values: F64, width: int) -> F64:
     """Return the values of an attribute as `width` columns, padded with NO_VALUE."""
     columns = values[:, None] if values.ndim == 1 else values
     return np.pad(columns, ((0, 0), (0, width - columns.shape[1])), constant_values=NO_VALUE)
@@ -80,28 +80,30 @@ class ItemCatalog:
     """The catalog of recommendable items. An item's index never changes, and any thread may read `items`."""
 
     def __init__(self, dim: int, attributes: Collection[str]) -> None:
-        self.items = self._room = _no_items(0, 1 + dim, dict.fromkeys(attributes, ()))
+        self.items = self._storage = _empty_items(0, 1 + dim, dict.fromkeys(attributes, ()))
         # Maps each fid to the bits of its position + 1.
-        self._places = TableStore(TableSpec("places", 1, Sgd(), Initializer(), ()), seed=0)
+        self._positions = TableStore(TableSpec("places", 1, Sgd(), Initializer(), ()), seed=0)
         self._used = 0
         self._free: list[int] = []
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._positions)
 
-    def places(self, fids: U64) -> I64:
+    def indices_of(self, fids: U64) -> I64:
         """Return the catalog index of each given item, or -1 for an unknown item."""
-        return self._places.read(fids)[0].reshape(-1).view(np.uint32).astype(np.int64) - 1
+        return self._positions.read(fids)[0].reshape(-1).view(np.uint32).astype(np.int64) - 1
 
     def put(self, fids: U64, found: ItemFactors) -> I64:
         """Insert or update distinct items, and return their catalog indexes."""
-        places = self.places(fids)
+        places = self.indices_of(fids)
         new = places < 0
         if count := int(new.sum()):
-            places[new] = self._take(count)
+            places[new] = self._allocate_indexes(count)
             bits = (places[new] + 1).astype(np.uint32)
-            self._places.upsert(fids[new], bits.view(np.float32)[:, None], np.zeros_like(bits))
-        attributes = {name: self._fitted(name, values) for name, values in found.attributes.items()}
+            self._positions.upsert(fids[new], bits.view(np.float32)[:, None], np.zeros_like(bits))
+        attributes = {
+            name: self._fit_width(name, values) for name, values in found.attributes.items()
+        }
         items = self.items
         items.fids[places] = fids
         items.tiles[places // TILE, :, places % TILE] = found.factors
@@ -112,34 +114,36 @@ class ItemCatalog:
 
     def remove(self, fids: U64) -> None:
         """Remove distinct items, ignoring those that are not in the catalog."""
-        places = self.places(fids)
+        places = self.indices_of(fids)
         places = places[places >= 0]
         self.items.is_there[places] = False
-        self._places.remove(fids)
+        self._positions.remove(fids)
         self._free += places.tolist()
 
     def warm_up_model_changes(self) -> None:
         """Compile the change-detection kernel by running it on a small table."""
-        RowChanges(self._places, 0).since_last()
+        RowChanges(self._positions, 0).take_changed_fids()
 
-    def _fitted(self, name: str, values: F64) -> F64:
+    def _fit_width(self, name: str, values: F64) -> F64:
         """Return an attribute's values in the catalog's shape, which grows to the longest list so far."""
         if values.ndim == 1:
             return values
-        stored = self._room.attributes[name]
+        stored = self._storage.attributes[name]
         if stored.ndim == 1 or stored.shape[1] < values.shape[1]:
-            stored = _widened(stored, values.shape[1])
-            self._room = self._room._replace(attributes={**self._room.attributes, name: stored})
-            self.items = self._room.first(len(self.items.tiles))
-        return _widened(values, stored.shape[1])
+            stored = _pad_to_width(stored, values.shape[1])
+            self._storage = self._storage._replace(
+                attributes={**self._storage.attributes, name: stored}
+            )
+            self.items = self._storage.first_tiles(len(self.items.tiles))
+        return _pad_to_width(values, stored.shape[1])
 
-    def _take(self, count: int) -> I64:
+    def _allocate_indexes(self, count: int) -> I64:
         """Allocate `count` catalog indexes, reusing freed ones first."""
         again = self._free[-count:]
         del self._free[-count:]
         begin, self._used = self._used, self._used + count - len(again)
         tiles = -(-self._used // TILE)
-        if tiles > len(self._room.tiles):
-            self._room = self.items.grown(2 * tiles)
-        self.items = self._room.first(tiles)
+        if tiles > len(self._storage.tiles):
+            self._storage = self.items.with_capacity(2 * tiles)
+        self.items = self._storage.first_tiles(tiles)
         return np.append(np.array(again, np.int64), np.arange(begin, self._used))

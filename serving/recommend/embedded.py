@@ -11,35 +11,35 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import FidColumn
 from trilith.model.features.history import History
 from trilith.model.fids import slot_prefix
 from trilith.model.recommender.exposure import OUTCOMES, Exposure, Outcomes, arrival_count
-from trilith.model.recommender.retrieval_logs import HadItems
+from trilith.model.recommender.retrieval_logs import UserItemLog
 from trilith.model.stages.platt import log_odds
-from trilith.ps.state.names import decoded_names
+from trilith.ps.state.names import decode_names
 from trilith.serving.errors import BadRequestError
 from trilith.serving.exploration.policies import BEST_FIRST
 from trilith.serving.predict.given_histories import (
-    given_items,
+    add_query_histories,
     guest_fids,
+    query_history_items,
     user_histories,
-    with_given_histories,
 )
 from trilith.serving.recommend.factors import Factoriser, attributes_in
-from trilith.serving.recommend.filters import passes, values_of
+from trilith.serving.recommend.filters import filter_mask, filter_values
 from trilith.serving.recommend.keeper import CatalogKeeper, read_rows, warm_up_catalog
 from trilith.serving.recommend.messages import TopItems
 from trilith.serving.recommend.request_rules import check_context
 from trilith.serving.recommend.shortlist import Retriever, Shortlist
 from trilith.serving.recommend.similarity import (
     POPULAR,
-    direction_of,
-    embeddings_of,
-    nearest,
+    item_embeddings,
+    nearest_items,
     personal_reasons,
     similarity_reasons,
+    sum_unit_vectors,
 )
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureSpec
-    from trilith.model.recommender.retrieval_logs import DrawnShares
+    from trilith.model.recommender.retrieval_logs import SamplingShares
     from trilith.serving.config import RecommendSettings
     from trilith.serving.exploration.policies import Policy
     from trilith.serving.predict.predictor import Predictor
@@ -78,15 +78,17 @@ class EmbeddingRetriever(Retriever):
 
     def __init__(self, predictor: Predictor, settings: RecommendSettings, most: int) -> None:
         """Create a retriever that scores at most `most` candidates at once."""
-        self._predictor, self._most = predictor, most
+        self._predictor, self._max_items = predictor, most
         self._spec = spec = predictor.spec
-        self._listed = shortlist_size(settings, spec)
+        self._shortlist_size = shortlist_size(settings, spec)
         self._factoriser = Factoriser(predictor)
         self.keeper = CatalogKeeper(predictor, settings.exact_up_to)
-        [self._item] = (feature for feature in spec.with_fids if feature.name == spec.recommended)
+        [self._item] = (
+            feature for feature in spec.fid_features if feature.name == spec.recommended
+        )
         self._prefix = slot_prefix(self._item.name, self._item.slot)
         self._lock = threading.Lock()
-        self._had, self._exposure = HadItems.of(spec), Exposure.of(spec)
+        self._user_items, self._exposure = UserItemLog.from_spec(spec), Exposure.from_spec(spec)
 
     @property
     def default_policy(self) -> Policy | None:
@@ -103,51 +105,59 @@ class EmbeddingRetriever(Retriever):
         check_context(request, self._spec)
         excluded = search.excluded.astype(np.uint64) | self._prefix
         if request.similar_to:
-            given = self._fids(request.similar_to)
-            return self._lists(search, context, *self._similar(given), np.append(excluded, given))
+            given = self._names_to_fids(request.similar_to)
+            return self._iter_shortlists(
+                search, context, *self._similarity_search(given), np.append(excluded, given)
+            )
         if request.guest and not user_histories(self._spec):
             raise BadRequestError(
                 f"this model stores no history that guest could refer to; add a feature of kind history "
                 f"with of: {self._item.name} to its job file, or omit guest"
             )
         context = replace(context, session=tuple(request.session), guest=request.guest)
-        batch = self._predictor.batch_of(context)
-        history, rules = self._history(context, batch), self._spec.selection
+        batch = self._predictor.build_batch(context)
+        history, rules = self._user_history(context, batch), self._spec.selection
         if not (request.include_had or (rules and rules.repeats)):
             excluded = np.append(excluded, history)
         with self._lock:
             user_vector = self._factoriser.user_vector(batch)
 
-        def reasons(shown: U64) -> list[str]:
-            return personal_reasons(self.keeper.catalog, shown, user_vector, history, self._names)
+        def explain_items(shown: U64) -> list[str]:
+            return personal_reasons(
+                self.keeper.catalog, shown, user_vector, history, self._item_names
+            )
 
-        return self._lists(
-            search, context, partial(self.keeper.search, user_vector), reasons, excluded
+        return self._iter_shortlists(
+            search, context, partial(self.keeper.search, user_vector), explain_items, excluded
         )
 
-    def _history(self, context: Query, batch: Batch) -> U64:
+    def _user_history(self, context: Query, batch: Batch) -> U64:
         """Return all items that a query's user has had, including those that did not fit into its `batch`."""
-        spec, found = self._spec, [self._fids(context.session)]
-        own = [feature for feature in spec.with_fids if feature.target == self._item.name]
+        spec, found = self._spec, [self._names_to_fids(context.session)]
+        own = [feature for feature in spec.fid_features if feature.target == self._item.name]
         found += [
-            given_items(spec, feature, context) for feature in own if isinstance(feature, History)
+            query_history_items(spec, feature, context)
+            for feature in own
+            if isinstance(feature, History)
         ]
         batches = [batch]
         if context.session or context.guest or context.histories:
             stored = replace(context, session=(), guest="", histories={})
-            batches.append(self._predictor.batch_of(stored))
+            batches.append(self._predictor.build_batch(stored))
         if context.guest:
             user = user_histories(spec)[0].by
             columns = {**batch.columns, user: FidColumn(guest_fids(spec, context.guest))}
             alone = replace(batch, columns=columns)
             guest = replace(stored, guest=context.guest)
-            batches.append(with_given_histories(spec, alone, guest, self._predictor.pull))
+            batches.append(add_query_histories(spec, alone, guest, self._predictor.pull))
         found += [batch.columns[feature.name].fids for batch in batches for feature in own]
-        if self._had is not None:
-            found += [self._had.of_user(batch, 0, self._predictor.pull) for batch in batches]
+        if self._user_items is not None:
+            found += [
+                self._user_items.user_items(batch, 0, self._predictor.pull) for batch in batches
+            ]
         return np.unique(np.concatenate(found))
 
-    def _similar(self, given: U64) -> tuple[Finder, Callable[[U64], list[str]]]:
+    def _similarity_search(self, given: U64) -> tuple[Finder, Callable[[U64], list[str]]]:
         """Return a search for the items nearest to the given ones, and a function that gives their reasons.
 
         If none of the given items is known, it finds the best items for an unknown user.
@@ -158,18 +168,20 @@ class EmbeddingRetriever(Retriever):
                 "recommender, fm, deepfm or dcn"
             )
         catalog = self.keeper.catalog
-        direction = direction_of(embeddings_of(catalog, given))
+        direction = sum_unit_vectors(item_embeddings(catalog, given))
         if not direction.any():
             return partial(self.keeper.search, direction), lambda shown: [POPULAR] * len(shown)
 
-        def find(count: int, filters: Sequence[AttributeFilter]) -> U64:
+        def find_nearest(count: int, filters: Sequence[AttributeFilter]) -> U64:
             items = catalog.items
-            allowed = passes(filters, items.attributes, items.is_there)
-            return items.fids[nearest(items, direction, count, allowed)]
+            allowed = filter_mask(filters, items.attributes, items.is_there)
+            return items.fids[nearest_items(items, direction, count, allowed)]
 
-        return find, lambda shown: similarity_reasons(catalog, shown, given, self._names)
+        return find_nearest, lambda shown: similarity_reasons(
+            catalog, shown, given, self._item_names
+        )
 
-    def _lists(
+    def _iter_shortlists(
         self,
         search: Search,
         context: Query,
@@ -179,35 +191,40 @@ class EmbeddingRetriever(Retriever):
     ) -> Iterator[Shortlist]:
         """Yield shortlists, each without the items that the last one has shown to be ineligible."""
         is_ranked = not search.request.similar_to
-        wanted = min(max(self._listed * is_ranked, 2 * search.k), self._most)
+        wanted = min(max(self._shortlist_size * is_ranked, 2 * search.k), self._max_items)
         exposure, new = self._exposure if is_ranked else None, excluded[:0]
         if exposure is not None:
             pull = self._predictor.pull
-            count = arrival_count(pull({OUTCOMES: exposure.totals[1:]})[OUTCOMES])
-            arrivals = exposure.arrivals(search.seed, count, pull)
+            count = arrival_count(pull({OUTCOMES: exposure.total_keys[1:]})[OUTCOMES])
+            arrivals = exposure.sample_new_items(search.seed, count, pull)
             new = arrivals[arrivals >= 0].astype(np.uint64) | self._prefix
         while True:
             kept, filters = search.kept, search.filters + search.unwanted
-            fids, names = self._named(find, filters, wanted, excluded)
+            fids, names = self._top_named_items(find, filters, wanted, excluded)
             searched = len(fids)
             if len(more := np.setdiff1d(np.append(kept, new), np.append(fids, excluded))):
-                added, whole = decoded_names(more, partial(read_rows, self._predictor.weights))
+                added, whole = decode_names(more, partial(read_rows, self._predictor.weights))
                 fids, names = np.append(fids, more[whole]), [*names, *compress(added, whole)]
-            query = self._query(context, names) if names else context
-            listed = _Listed(self._predictor, fids, names, query, reasons, len(self.keeper.catalog))
+            query = self._build_query(context, names) if names else context
+            listed = _Shortlist(
+                self._predictor, fids, names, query, reasons, len(self.keeper.catalog)
+            )
             # Recheck the filters, since the catalog may lag behind the replica.
             attributes = listed.attributes() if search.filters and names else {}
-            there = passes(
+            there = filter_mask(
                 search.filters if names else (), attributes, np.ones(len(names), np.bool_)
             )
             listed.rank(self._factoriser.shares, search, there, exposure, is_ranked=is_ranked)
             yield listed
             failed = np.setdiff1d(fids[:searched], fids[listed.allowed])
-            if not (len(failed) or search.kept is not kept) or len(excluded) > _SPARE * self._most:
+            if (
+                not (len(failed) or search.kept is not kept)
+                or len(excluded) > _SPARE * self._max_items
+            ):
                 return
             excluded = np.append(excluded, failed)
 
-    def _named(
+    def _top_named_items(
         self, find: Finder, filters: Sequence[AttributeFilter], wanted: int, excluded: U64
     ) -> tuple[U64, list[str]]:
         """Return the IDs and names of the top items of a search that the replica still has."""
@@ -217,19 +234,19 @@ class EmbeddingRetriever(Retriever):
             # An item that was removed and re-added during the search can appear twice.
             fids = found[np.sort(np.unique(found, return_index=True)[1])]
             fids = fids[~np.isin(fids, excluded)]
-            names, whole = decoded_names(fids, partial(read_rows, self._predictor.weights))
+            names, whole = decode_names(fids, partial(read_rows, self._predictor.weights))
             there = np.flatnonzero(whole)[:wanted]
             if len(there) == wanted or len(found) < requested:
                 return fids[there], [names[at] for at in there.tolist()]
             requested *= 4
 
-    def _fids(self, names: Sequence[str]) -> U64:
-        return values_of(self._item, names, self._spec).astype(np.uint64) | self._prefix
+    def _names_to_fids(self, names: Sequence[str]) -> U64:
+        return filter_values(self._item, names, self._spec).astype(np.uint64) | self._prefix
 
-    def _names(self, fids: U64) -> list[str]:
-        return decoded_names(fids, partial(read_rows, self._predictor.weights))[0]
+    def _item_names(self, fids: U64) -> list[str]:
+        return decode_names(fids, partial(read_rows, self._predictor.weights))[0]
 
-    def _query(self, context: Query, names: list[str]) -> Query:
+    def _build_query(self, context: Query, names: list[str]) -> Query:
         [column] = self._item.columns
         candidates = pa.RecordBatch.from_pydict({column: pa.array(names, pa.string())})
         return replace(
@@ -237,7 +254,7 @@ class EmbeddingRetriever(Retriever):
         )
 
 
-class _Listed(Shortlist):
+class _Shortlist(Shortlist):
     """The items of a search as the candidates of a query. Without any item, the query is the context alone."""
 
     def __init__(
@@ -251,14 +268,14 @@ class _Listed(Shortlist):
     ) -> None:
         self._predictor, self.fids, self._names, self._query = predictor, fids, names, query
         self._reasons, self._among = reasons, among
-        self._batch = predictor.batch_of(query)
+        self._batch = predictor.build_batch(query)
 
     def attributes(self) -> Mapping[str, F64]:
         return attributes_in(self._predictor, self._batch)
 
     def rank(
         self,
-        shares: DrawnShares | None,
+        shares: SamplingShares | None,
         search: Search,
         there: Bool,
         exposure: Exposure | None,
@@ -270,15 +287,15 @@ class _Listed(Shortlist):
         self._is_chosen = search.slate is not None and bool(there.any())
         self.allowed = np.flatnonzero(there)
         if not self._is_chosen:
-            self._found = self._predicted(self._batch)
+            self._found = self._predict_items(self._batch)
             self.scores, self.allowed = (
                 self._found.probabilities,
-                self._ordered(self._found, self.allowed),
+                self._order_by_score(self._found, self.allowed),
             )
             return
-        found, logits, spread = self._predictor.estimate(self._batch)
+        found, logits, spread = self._predictor.predict_with_uncertainty(self._batch)
         if shares is not None:
-            found = self._with_popularity(found, self._batch)
+            found = self._restore_popularity(found, self._batch)
             logits = log_odds(found.probabilities)
         self.are_logits = not (found.heads or found.of_numbers)
         self.scores = logits if self.are_logits else found.probabilities
@@ -287,18 +304,18 @@ class _Listed(Shortlist):
             found, deviations=None if spread is None else spread.deviations.astype(np.float32)
         )
         if exposure is not None:
-            self._apply(exposure, include_had=search.request.include_had)
+            self._apply_selection_rules(exposure, include_had=search.request.include_had)
 
-    def _apply(self, exposure: Exposure, *, include_had: bool) -> None:
+    def _apply_selection_rules(self, exposure: Exposure, *, include_had: bool) -> None:
         """Demote the items that the user has ignored, leave out clicked ones, and find those on trial."""
         pull, rules = self._predictor.pull, exposure.rules
-        self.outcomes = Outcomes.of(
-            pull({OUTCOMES: np.append(self.fids, exposure.totals[0])})[OUTCOMES]
+        self.outcomes = Outcomes.from_rows(
+            pull({OUTCOMES: np.append(self.fids, exposure.total_keys[0])})[OUTCOMES]
         )
-        self.on_trial = exposure.are_on_trial(self.outcomes)
+        self.on_trial = exposure.trial_mask(self.outcomes)
         if rules.user is None:
             return
-        ignored, is_clicked = exposure.of_user(
+        ignored, is_clicked = exposure.user_exposure(
             self._batch.columns[rules.user].fids[:1], self.fids, pull
         )
         fall: F32 = np.float32(rules.demotion) * ignored
@@ -308,14 +325,14 @@ class _Listed(Shortlist):
         if not (rules.repeats or include_had):
             self.allowed = self.allowed[~is_clicked[self.allowed]]
 
-    def response(self, best: I64) -> TopItems:
+    def build_response(self, best: I64) -> TopItems:
         """Return the selected items. Those of a policy keep the predictions by which they were chosen."""
         query, batch, found, rows = self._query, self._batch, self._found, best
         if self._predictor.depends_on_slate and not self._is_chosen and 0 < len(best) < batch.size:
             # The user is shown the best items, not the shortlist, so they are scored again as a slate of their own.
             query = replace(query, candidates=query.candidates.take(best))
-            found = self._predicted(batch := self._predictor.batch_of(query))
-            rows = self._ordered(found, np.arange(len(best)))
+            found = self._predict_items(batch := self._predictor.build_batch(query))
+            rows = self._order_by_score(found, np.arange(len(best)))
             best = best[rows]
         found = replace(
             found,
@@ -326,23 +343,23 @@ class _Listed(Shortlist):
         return TopItems(
             [self._names[at] for at in best.tolist()],
             replace(query, candidates=query.candidates.take(rows), is_ordered=True),
-            self._predictor.with_known(found, select(batch, rows)),
+            self._predictor.with_served_features(found, select_rows(batch, rows)),
             self._among,
             self._reasons(self.fids[best]),
         )
 
-    def _predicted(self, batch: Batch) -> Prediction:
-        return self._with_popularity(self._predictor.predict_batch(batch), batch)
+    def _predict_items(self, batch: Batch) -> Prediction:
+        return self._restore_popularity(self._predictor.predict_batch(batch), batch)
 
-    def _ordered(self, found: Prediction, rows: I64) -> I64:
+    def _order_by_score(self, found: Prediction, rows: I64) -> I64:
         return (
             rows[np.argsort(-found.probabilities[rows], kind="stable")] if self._is_ranked else rows
         )
 
-    def _with_popularity(self, found: Prediction, batch: Batch) -> Prediction:
+    def _restore_popularity(self, found: Prediction, batch: Batch) -> Prediction:
         """Add back the popularity that training on drawn negatives has removed."""
         if (shares := self._shares) is None:
             return found
-        offsets = shares.offsets(batch.columns[shares.item.name].fids, self._predictor.pull)
+        offsets = shares.logit_offsets(batch.columns[shares.item.name].fids, self._predictor.pull)
         odds = np.exp(log_odds(found.probabilities) + offsets)
         return replace(found, probabilities=odds / (1 + odds))

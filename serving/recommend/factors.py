@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Batch, FidColumn, Lookup
 from trilith.model.features import Cross, FidFeature
 from trilith.model.features.attributes import Attributes
 from trilith.model.features.entries import identities
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import MISSING_IDENTITY, missing_fid, slot_prefix
-from trilith.model.models.derived import projection_of
+from trilith.model.models.derived import projection_variable_name
 from trilith.model.pipeline import Pipeline
-from trilith.model.recommender.retrieval_logs import DrawnShares
+from trilith.model.recommender.retrieval_logs import SamplingShares
 from trilith.model.stages.platt import SCALING
 
 if TYPE_CHECKING:
@@ -46,13 +46,13 @@ class ItemFactors(NamedTuple):
     attributes: Mapping[str, F64]
 
 
-def attributes_of_items(spec: FeatureSpec) -> dict[str, Feature]:
+def filterable_features(spec: FeatureSpec) -> dict[str, Feature]:
     """Return the features by which items can be filtered."""
     own = (feature for feature in spec.features if feature.attribute_of == spec.recommended)
     return {feature.name: feature for feature in own if not feature.is_vector}
 
 
-def remainder_of(feature: str) -> str:
+def remainder_key(feature: str) -> str:
     """Return the attribute key that stores a numeric feature's rounding error, for exact integer filters."""
     return f"{feature}\0remainder"
 
@@ -60,8 +60,8 @@ def remainder_of(feature: str) -> str:
 def attribute_names(spec: FeatureSpec) -> list[str]:
     """Return the names of the attribute arrays that the item catalog stores for filtering."""
     return [
-        *attributes_of_items(spec),
-        *(remainder_of(feature.name) for feature in spec.filtered_numbers),
+        *filterable_features(spec),
+        *(remainder_key(feature.name) for feature in spec.filterable_numerics),
     ]
 
 
@@ -72,19 +72,19 @@ def attributes_in(predictor: Predictor, batch: Batch) -> dict[str, F64]:
     """
     spec = predictor.spec
     found = {
-        name: _values(batch.columns[name])
-        for name, feature in attributes_of_items(spec).items()
+        name: _id_attribute_values(batch.columns[name])
+        for name, feature in filterable_features(spec).items()
         if isinstance(feature, FidFeature)
     }
     for enricher in spec.enrichers:
         if isinstance(enricher, Attributes):
             for feature in enricher.filtered:
-                numbers = enricher.exact(feature, batch, predictor.pull)
-                found |= {feature.name: numbers.real, remainder_of(feature.name): numbers.imag}
+                numbers = enricher.exact_values(feature, batch, predictor.pull)
+                found |= {feature.name: numbers.real, remainder_key(feature.name): numbers.imag}
     return found
 
 
-def _values(column: FidColumn) -> F64:
+def _id_attribute_values(column: FidColumn) -> F64:
     values = identities(column.fids).astype(np.float64)
     if column.offsets is None:
         return values
@@ -95,7 +95,7 @@ def _values(column: FidColumn) -> F64:
     return found
 
 
-def items_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
+def item_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
     """Return one example per item, without context but with the item's attributes and statistics.
 
     dense: One example's numeric inputs, with NaN for the attributes.
@@ -108,7 +108,7 @@ def items_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
         for field in spec.layout.fields
     }
     columns[spec.recommended or ""] = FidColumn(fids)
-    return predictor.completed(Batch(n, columns, np.tile(dense, (n, 1)), np.zeros(n, np.int64)))
+    return predictor.enrich_batch(Batch(n, columns, np.tile(dense, (n, 1)), np.zeros(n, np.int64)))
 
 
 class DescribesItems(Protocol):
@@ -117,14 +117,14 @@ class DescribesItems(Protocol):
     dim: int
     item: FidField
 
-    def of_items(self, fids: U64) -> ItemFactors: ...
+    def item_factors(self, fids: U64) -> ItemFactors: ...
 
 
 class Factoriser:
     """Computes item and user vectors of size `dim` for retrieval. Not thread-safe."""
 
     def __init__(self, predictor: Predictor) -> None:
-        model, spec = Pipeline.of(predictor.make_model()), predictor.spec
+        model, spec = Pipeline.from_model(predictor.make_model()), predictor.spec
         # Skip calibration and the floor: they keep the order, but would scale bias and user vector differently.
         model.outputs = [stage for stage in model.corrections if stage.name != SCALING]
         self._model = model
@@ -138,25 +138,27 @@ class Factoriser:
         counted = () if spec.statistics is None else spec.statistics.inputs
         # Use an unknown user's pair statistics. The median would make a rare item look like a favorite.
         own |= {feature.name for feature in counted if not feature.context}
-        own.update(spec.pairs.names if spec.pairs else ())
+        own.update(spec.pair_counts.names if spec.pair_counts else ())
         self._own = own
-        self._own_inputs = np.array([f.name in own for f in spec.dense for _ in f.inputs], np.bool_)
-        self._unknown = spec.unknown_inputs
-        self.shares = DrawnShares.of(spec)
+        self._own_inputs = np.array(
+            [f.name in own for f in spec.dense for _ in f.input_names], np.bool_
+        )
+        self._unknown_inputs = spec.neutral_inputs
+        self.shares = SamplingShares.from_spec(spec)
 
-    def of_items(self, fids: U64) -> ItemFactors:
+    def item_factors(self, fids: U64) -> ItemFactors:
         """Return the retrieval factors and attributes of the given items. Raises NotReadyError."""
-        dense = np.where(self._own_inputs, np.float32(np.nan), self._unknown)
-        batch = items_batch(self._predictor, fids, dense)
+        dense = np.where(self._own_inputs, np.float32(np.nan), self._unknown_inputs)
+        batch = item_batch(self._predictor, fids, dense)
         # Add a no-item example as the baseline, because the shared part of the logit drifts between calls.
         is_item = np.arange(len(fids) + 1) < len(fids)
-        more = select(batch, np.arange(len(is_item)) * is_item)
-        inputs = self._inputs(more, item=is_item, context=np.zeros_like(is_item))
-        logits = self._logits(inputs)
+        more = select_rows(batch, np.arange(len(is_item)) * is_item)
+        inputs = self._masked_inputs(more, item=is_item, context=np.zeros_like(is_item))
+        logits = self._first_label_logits(inputs)
         factors = np.zeros((len(is_item), 1 + self.dim), np.float32)
         factors[:, 0] = logits - logits[-1]
         if self.shares is not None:
-            factors[:-1, 0] += self.shares.offsets(fids, self._predictor.pull)
+            factors[:-1, 0] += self.shares.logit_offsets(fids, self._predictor.pull)
         for field in self._layout.fields:
             if self.dim and field.name in self._own:
                 places = inputs.lookups[field.table].inverse[field.name]
@@ -169,7 +171,7 @@ class Factoriser:
                 divisors = lengths[owners, None] if field.pooling == "mean" else 1
                 np.add.at(factors[:, 1:], owners, (rows / divisors).astype(np.float32))
         for name in self._own.intersection(self._layout.vectors):
-            if (projection := inputs.dense.get(projection_of(name))) is not None:
+            if (projection := inputs.dense.get(projection_variable_name(name))) is not None:
                 factors[:, 1:] += inputs.batch.dense[:, self._layout.spans[name]] @ projection
         return ItemFactors(factors[:-1], attributes_in(self._predictor, batch))
 
@@ -180,8 +182,8 @@ class Factoriser:
             return np.empty(0, np.float32)
         # Take central differences along each axis, with and without the context.
         indexes = np.arange(4 * dim)
-        inputs = self._inputs(
-            select(context, indexes * 0), item=indexes < 0, context=indexes < 2 * dim
+        inputs = self._masked_inputs(
+            select_rows(context, indexes * 0), item=indexes < 0, context=indexes < 2 * dim
         )
         steps = np.eye(dim, self._lead + dim, self._lead, np.float32) * _STEP
         rows, lookup = inputs.rows[table], inputs.lookups[table]
@@ -191,14 +193,14 @@ class Factoriser:
             lookups={**inputs.lookups, table: replace(lookup, inverse=inverse)},
             rows={**inputs.rows, table: np.concatenate([rows, steps, -steps])},
         )
-        forward, back, plain_forward, plain_back = self._logits(inputs).reshape(4, dim)
+        forward, back, plain_forward, plain_back = self._first_label_logits(inputs).reshape(4, dim)
         rise = (forward - back) - (plain_forward - plain_back)
         return np.asarray(rise / (2 * _STEP), np.float32)
 
-    def _inputs(self, batch: Batch, *, item: Bool, context: Bool) -> Inputs:
+    def _masked_inputs(self, batch: Batch, *, item: Bool, context: Bool) -> Inputs:
         """Return model inputs with the item or context masked out where `item` or `context` is False."""
         there = np.where(self._own_inputs, item[:, None], context[:, None])
-        batch = replace(batch, dense=np.where(there, batch.dense, self._unknown))
+        batch = replace(batch, dense=np.where(there, batch.dense, self._unknown_inputs))
         inputs, _ = self._predictor.inputs(batch, self._lookups)
         lookups, rows = {}, {}
         for table, lookup in inputs.lookups.items():
@@ -212,5 +214,5 @@ class Factoriser:
             rows[table] = np.concatenate([inputs.rows[table], zeros])
         return replace(inputs, lookups=lookups, rows=rows)
 
-    def _logits(self, inputs: Inputs) -> F32:
+    def _first_label_logits(self, inputs: Inputs) -> F32:
         return self._model.forward(inputs).reshape(inputs.batch.size, -1)[:, 0]

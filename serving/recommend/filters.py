@@ -11,11 +11,11 @@ import pyarrow as pa
 
 from trilith.model.features import FidFeature, MultiValued
 from trilith.model.features.entries import identities
-from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED, exact_numbers
+from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED, read_exact_numbers
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import MISSING_IDENTITY
 from trilith.serving.errors import BadRequestError, FeatureValueError
-from trilith.serving.recommend.factors import attributes_of_items, remainder_of
+from trilith.serving.recommend.factors import filterable_features, remainder_key
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -49,16 +49,18 @@ class AttributeFilter(NamedTuple):
     is_positive: bool = False
 
 
-def passes(filters: Sequence[AttributeFilter], attributes: Mapping[str, F64], among: Bool) -> Bool:
+def filter_mask(
+    filters: Sequence[AttributeFilter], attributes: Mapping[str, F64], among: Bool
+) -> Bool:
     """Return a mask of the items in `among` that pass all filters. An unknown number fails any bound."""
     for condition in filters:
         values: Values = attributes[condition.feature]
         if np.iscomplexobj(condition.any_of):
-            values = values + 1j * attributes[remainder_of(condition.feature)]
+            values = values + 1j * attributes[remainder_key(condition.feature)]
         if len(condition.any_of):
-            among = among & _is_in(values, condition.any_of)
+            among = among & _is_in_sorted(values, condition.any_of)
         if len(condition.none_of):
-            among = among & ~_is_in(values, condition.none_of)
+            among = among & ~_is_in_sorted(values, condition.none_of)
         if condition.is_positive:
             among = among & ~(values <= 0)
         with np.errstate(invalid="ignore"):  # of complex NaN
@@ -69,7 +71,7 @@ def passes(filters: Sequence[AttributeFilter], attributes: Mapping[str, F64], am
     return among
 
 
-def _is_in(values: Values, ascending: Values) -> Bool:
+def _is_in_sorted(values: Values, ascending: Values) -> Bool:
     """Test membership by binary search for long lists, because np.isin() would sort all items.
 
     An item with several values is a member if any of them is.
@@ -84,13 +86,13 @@ def _is_in(values: Values, ascending: Values) -> Bool:
     return found | np.isnan(values) if np.isnan(ascending[-1]) else found
 
 
-def filters_of(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[AttributeFilter]:
+def parse_filters(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[AttributeFilter]:
     """Parse and validate a request's filters. Raises BadRequestError."""
     if len(messages) > _MOST_FILTERS:
         raise BadRequestError(
             f"the request has {len(messages)} filters; send at most {_MOST_FILTERS}"
         )
-    known = attributes_of_items(spec)
+    known = filterable_features(spec)
     # Requests refer to features by their column names.
     by_name = {feature.columns[0]: feature for feature in known.values()} | known
     for message in messages:
@@ -100,21 +102,21 @@ def filters_of(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Attribu
                 "cannot be used in a filter; filters accept only categorical, multi_valued and numeric features that "
                 f"set attribute_of: {spec.recommended} ({', '.join(known) or 'the job has none'})",
             )
-    return [_filter(message, by_name[message.feature], spec) for message in messages]
+    return [_parse_filter(message, by_name[message.feature], spec) for message in messages]
 
 
-def availability(settings: RecommendSettings, spec: FeatureSpec) -> list[AttributeFilter]:
+def availability_filters(settings: RecommendSettings, spec: FeatureSpec) -> list[AttributeFilter]:
     """Return the filter that serve.recommend.available adds to every request, if the job sets it."""
     if settings.available is None:
         return []
-    feature, unset = attributes_of_items(spec)[settings.available], np.empty(0)
+    feature, unset = filterable_features(spec)[settings.available], np.empty(0)
     if isinstance(feature, FidFeature):
-        none_of = np.sort(values_of(feature, _UNAVAILABLE, spec))
+        none_of = np.sort(filter_values(feature, _UNAVAILABLE, spec))
         return [AttributeFilter(feature.name, unset, none_of, unset, unset)]
     return [AttributeFilter(feature.name, unset, unset, unset, unset, is_positive=True)]
 
 
-def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> AttributeFilter:
+def _parse_filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> AttributeFilter:
     least = [message.at_least] if message.HasField("at_least") else []
     most = [message.at_most] if message.HasField("at_most") else []
     if not (least or most or message.any_of or message.none_of):
@@ -126,7 +128,8 @@ def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> Attribut
             "none_of to list values instead",
         )
     given = [
-        np.sort(values_of(feature, values, spec)) for values in (message.any_of, message.none_of)
+        np.sort(filter_values(feature, values, spec))
+        for values in (message.any_of, message.none_of)
     ]
     given += [np.array(least), np.array(most)]
     sizes = np.abs(np.concatenate(given).real)
@@ -135,7 +138,7 @@ def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> Attribut
     return AttributeFilter(feature.name, any_of, none_of, at_least, at_most)
 
 
-def values_of(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> Values:
+def filter_values(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> Values:
     """Convert filter strings to 48-bit IDs or numbers, as the catalog stores them. Raises FeatureValueError."""
     if not texts:
         return np.empty(0)
@@ -148,8 +151,8 @@ def values_of(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> Valu
         return np.append(identities(found.fids), lacking).astype(np.float64)
     if isinstance(feature, FidFeature):
         return identities(feature.extract(rows, {}).fids).astype(np.float64)
-    unreadable = rows.numbers(feature.name, feature.columns[0]).unreadable
+    unreadable = rows.numeric_column(feature.name, feature.columns[0]).unreadable
     if unreadable is not None and unreadable.any():
         text = texts[int(unreadable.argmax())]
         raise FeatureValueError(feature.name, f"{text[:50]!r} in its filter is not a number")
-    return exact_numbers(columns.column(0), spec.missing)
+    return read_exact_numbers(columns.column(0), spec.missing)

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.features import Cross
 from trilith.model.features.history import History
 from trilith.model.fids import missing_fid, slot_prefix
-from trilith.model.recommender.retrieval_logs import HadItems
+from trilith.model.recommender.retrieval_logs import UserItemLog
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.recommend.embedded import shortlist_size
 from trilith.serving.recommend.factors import Factoriser
-from trilith.serving.recommend.filters import availability, passes
-from trilith.serving.recommend.keeper import are_items
+from trilith.serving.recommend.filters import availability_filters, filter_mask
+from trilith.serving.recommend.keeper import recommendable_mask
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion
-from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.replica.weights import ModelWeights
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ _CHUNK = 2_048
 class _PulledWeights:
     """A source of weights that pulls from the shards. The dense variables are pulled once for each round."""
 
-    def begin(self, client: RoutingClient, event_ts_us: int) -> None:
+    def bind_client(self, client: RoutingClient, event_ts_us: int) -> None:
         self._client, self._dense = client, client.pull_dense()
         self._version = ModelVersion("", (ShardVersion(0, 0, 0, event_ts_us, 0),))
 
@@ -64,8 +64,11 @@ class TrainingRecommender:
     ) -> None:
         self._spec, self._weights = spec, _PulledWeights()
         self.shortlist = shortlist_size(settings, spec)
-        self._available, self._had = availability(settings, spec), HadItems.of(spec)
-        replica = replica_of(shards, clock)  # stays empty
+        self._available, self._user_items = (
+            availability_filters(settings, spec),
+            UserItemLog.from_spec(spec),
+        )
+        replica = build_replica(shards, clock)  # stays empty
         self._predictor = Predictor(spec, make_model, replica, clock, weights=self._weights)
         self._factoriser = Factoriser(self._predictor)
         self.item = self._factoriser.item.name
@@ -88,61 +91,68 @@ class TrainingRecommender:
 
         Returns each request's top k (padded with 0), its excluded items, and the items that can be recommended.
         """
-        self._weights.begin(client, int(batch.event_ts_us[0]))
+        self._weights.bind_client(client, int(batch.event_ts_us[0]))
         if slates is not None:
-            self._varying |= self._varying_in(batch, slates)
-        contexts = self._without_item(select(batch, rows))
-        excluded = [self._excluded(contexts, row) for row in range(len(rows))]
-        top, items = np.zeros((len(rows), k), np.uint64), items[are_items(items, self._weights)]
+            self._varying |= self._varying_features(batch, slates)
+        contexts = self._strip_item_and_labels(select_rows(batch, rows))
+        excluded = [self._excluded_items(contexts, row) for row in range(len(rows))]
+        top, items = (
+            np.zeros((len(rows), k), np.uint64),
+            items[recommendable_mask(items, self._weights)],
+        )
         if not len(items):
             return top, excluded, items
-        items, factors = self._factors(items)
-        plain = self._completed(contexts, np.arange(len(rows) + 1))
+        items, factors = self._retrieval_factors(items)
+        plain = self._fill_features(contexts, np.arange(len(rows) + 1))
         for row, had in enumerate(excluded):
-            user = self._factoriser.user_vector(select(plain, np.array([row])))
+            user = self._factoriser.user_vector(select_rows(plain, np.array([row])))
             scores = factors[:, 0] + factors[:, 1:] @ user
-            listed = items[_best(scores, max(self.shortlist, 2 * k) + len(had))]
+            listed = items[_top_k_indices(scores, max(self.shortlist, 2 * k) + len(had))]
             listed = listed[~np.isin(listed, had)]
             if len(listed):
-                best = listed[_best(self._scores(contexts, row, listed), k)]
+                best = listed[_top_k_indices(self._score_items(contexts, row, listed), k)]
                 top[row, : len(best)] = best
         return top, excluded, items
 
-    def _excluded(self, contexts: Batch, row: int) -> U64:
+    def _excluded_items(self, contexts: Batch, row: int) -> U64:
         """Return the items that the user of one request has had."""
-        seen = (feature.name for feature in self._spec.with_fids if feature.target == self.item)
+        seen = (feature.name for feature in self._spec.fid_features if feature.target == self.item)
         found = [contexts.columns[name].take(np.array([row])).fids for name in seen]
-        if self._had is not None:
-            found.append(self._had.of_user(contexts, row, self._predictor.pull))
+        if self._user_items is not None:
+            found.append(self._user_items.user_items(contexts, row, self._predictor.pull))
         return np.unique(np.concatenate([np.empty(0, np.uint64), *found]))
 
-    def _factors(self, items: U64) -> tuple[U64, F32]:
+    def _retrieval_factors(self, items: U64) -> tuple[U64, F32]:
         """Return the items that are not withdrawn, and their retrieval factors."""
         factors, masks = [], []
         for at in range(0, len(items), _CHUNK):
-            found = self._factoriser.of_items(items[at : at + _CHUNK])
+            found = self._factoriser.item_factors(items[at : at + _CHUNK])
             every = np.ones(len(found.factors), np.bool_)
-            masks.append(passes(self._available, found.attributes, every))
+            masks.append(filter_mask(self._available, found.attributes, every))
             factors.append(found.factors[masks[-1]])
         return items[np.concatenate(masks)], np.concatenate(factors)
 
-    def _scores(self, contexts: Batch, row: int, items: U64) -> F32:
+    def _score_items(self, contexts: Batch, row: int, items: U64) -> F32:
         """Return the full model's score of each item in one context."""
-        batch = select(contexts, np.full(len(items), row))
+        batch = select_rows(contexts, np.full(len(items), row))
         batch = replace(
-            batch, columns=self._crossed({**batch.columns, self.item: FidColumn(items)})
+            batch, columns=self._add_crosses({**batch.columns, self.item: FidColumn(items)})
         )
-        logits = self._predictor.logits(self._completed(batch, None)).reshape(len(items), -1)[:, 0]
+        logits = self._predictor.logits(self._fill_features(batch, None)).reshape(len(items), -1)[
+            :, 0
+        ]
         shares = self._factoriser.shares
-        return logits if shares is None else logits + shares.offsets(items, self._predictor.pull)
+        return (
+            logits if shares is None else logits + shares.logit_offsets(items, self._predictor.pull)
+        )
 
-    def _completed(self, batch: Batch, slates: I64 | None) -> Batch:
+    def _fill_features(self, batch: Batch, slates: I64 | None) -> Batch:
         """Fill in attributes and statistics. Histories stay, because the shards lack the batch's own events."""
-        found = self._predictor.completed(batch, slates)
+        found = self._predictor.enrich_batch(batch, slates)
         histories = {name: batch.columns[name] for name in self._histories}
         return replace(found, columns={**found.columns, **histories})
 
-    def _without_item(self, batch: Batch) -> Batch:
+    def _strip_item_and_labels(self, batch: Batch) -> Batch:
         """Return the examples as requests: without labels, and without anything that describes their items."""
         spec, columns, dense = self._spec, dict(batch.columns), batch.dense.copy()
         unknown = {self.item, *self._attributes, *self._varying}
@@ -155,17 +165,17 @@ class TrainingRecommender:
         for name in unknown.intersection(spec.layout.spans):
             span = spec.layout.spans[name]
             # NaN makes the enrichers fill in the item's stored value.
-            dense[:, span] = np.nan if name in self._attributes else spec.unknown_inputs[span]
-        return Batch(batch.size, self._crossed(columns), dense, batch.event_ts_us)
+            dense[:, span] = np.nan if name in self._attributes else spec.neutral_inputs[span]
+        return Batch(batch.size, self._add_crosses(columns), dense, batch.event_ts_us)
 
-    def _crossed(self, columns: dict[str, FidColumn]) -> dict[str, FidColumn]:
-        return columns | {cross.name: cross.crossed(columns) for cross in self._crosses}
+    def _add_crosses(self, columns: dict[str, FidColumn]) -> dict[str, FidColumn]:
+        return columns | {cross.name: cross.cross_fids(columns) for cross in self._crosses}
 
-    def _varying_in(self, batch: Batch, slates: I64) -> set[str]:
+    def _varying_features(self, batch: Batch, slates: I64) -> set[str]:
         """Return the features whose values differ between adjacent examples of a slate."""
         rows = np.flatnonzero(slates[1:] == slates[:-1])
         values: dict[str, U64 | F32] = {
-            name: _sums(column)
+            name: _fid_sums(column)
             for name, column in batch.columns.items()
             if name not in self._histories
         }
@@ -173,14 +183,14 @@ class TrainingRecommender:
         return {name for name, column in values.items() if (column[rows] != column[rows + 1]).any()}
 
 
-def _sums(column: FidColumn) -> U64:
+def _fid_sums(column: FidColumn) -> U64:
     """Return the sum of each example's feature IDs, modulo 2^64."""
     if column.offsets is None:
         return column.fids
     return np.diff(np.append(np.uint64(0), np.cumsum(column.fids))[column.offsets])
 
 
-def _best(scores: F32, k: int) -> I64:
+def _top_k_indices(scores: F32, k: int) -> I64:
     """Return the indices of up to k of the highest scores, best first."""
     best = np.argpartition(-scores, k)[:k] if k < len(scores) else np.arange(len(scores))
     return best[np.argsort(-scores[best], kind="stable")]

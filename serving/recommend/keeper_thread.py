@@ -38,7 +38,7 @@ class KeeperThread:
             if self._thread is None:
                 given = self.keeper, self._clock, self._loaded, self._closed
                 self._thread = threading.Thread(
-                    target=_keep, args=given, name="catalog", daemon=True
+                    target=_run_keeper, args=given, name="catalog", daemon=True
                 )
                 self._thread.start()
 
@@ -58,10 +58,10 @@ class KeeperThread:
             )
 
 
-def _keep(
+def _run_keeper(
     keeper: CatalogKeeper, clock: Clock, loaded: threading.Event, closed: threading.Event
 ) -> None:
-    def repeat(step: Callable[[], bool], longest_s: float) -> bool:
+    def repeat_until_done(step: Callable[[], bool], longest_s: float) -> bool:
         """Call `step` until it returns False or `longest_s` passes. Return whether work remains."""
         until_s = clock.monotonic_s() + longest_s
         while not closed.is_set() and step():
@@ -72,14 +72,14 @@ def _keep(
     pause_s = 0.0
     while not closed.wait(pause_s):
         try:
-            keeper.look()
-            is_behind = repeat(keeper.catch_up, _CATCH_UP_S)
-            if keeper.has_all:
+            keeper.scan_changes()
+            is_behind = repeat_until_done(keeper.catch_up, _CATCH_UP_S)
+            if keeper.has_all_items:
                 loaded.set()
-                repeat(keeper.regroup, _REGROUP_S)
-                repeat(keeper.sweep, _SWEEP_S)
+                repeat_until_done(keeper.rebuild_index_step, _REGROUP_S)
+                repeat_until_done(keeper.refresh_next_chunk, _SWEEP_S)
             pause_s = 0.0 if is_behind else _PAUSE_S
         except Exception:
             logger.exception("cannot update the item catalog; reloading it")
-            keeper.forget()
+            keeper.request_rescan()
             pause_s = _AFTER_FAILURE_S

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.canonical import as_string
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, FeatureValueError
-from trilith.serving.exploration.messages import explore_message
-from trilith.serving.prediction import Prediction, prediction_of
+from trilith.serving.exploration.messages import encode_explore
+from trilith.serving.prediction import Prediction, decode_prediction
 from trilith.serving.requests import named_request
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class TopItems(NamedTuple):
     among: int
     reasons: list[str]
     next_page: str = ""
-    # More columns for the impression log: see ImpressionLog.offer().
+    # More columns for the impression log: see ImpressionLog.enqueue().
     logged: Mapping[str, Any] = MappingProxyType({})
 
 
@@ -93,29 +93,29 @@ def recommend_request(
             raise BadRequestError(
                 f"{name} must be a mapping from feature names to values; found {type(given).__name__}"
             )
-    guests = texts_of("guest", guest)
+    guests = values_to_strings("guest", guest)
     if len(guests) > 1:
         raise BadRequestError(f"guest has {len(guests)} IDs; send one")
     request = pb.RecommendRequest(
         context=named_request({} if context is None else context, []).context,
         k=k,
-        exclude=texts_of("exclude", exclude),
-        session=filter(None, texts_of("session", session)),
+        exclude=values_to_strings("exclude", exclude),
+        session=filter(None, values_to_strings("session", session)),
         guest="".join(guests),
-        explore=None if explore is None else explore_message(explore),
+        explore=None if explore is None else encode_explore(explore),
         page=page,
     )
     for name, most in () if max_per is None else max_per.items():
         if not isinstance(name, str):
             raise BadRequestError(f"max_per has the key {name!r}; use the name of an attribute")
         _check_count(f"max_per[{name!r}]", most)
-        request.max_per[texts_of("max_per", name)[0]] = int(most)
+        request.max_per[values_to_strings("max_per", name)[0]] = int(most)
     for name, wanted in () if where is None else where.items():
         if isinstance(wanted, Between):
             set_bounds(request.where.add(feature=name), wanted.at_least, wanted.at_most)
         elif not isinstance(wanted, Not):
-            request.where.add(feature=name, any_of=texts_of(name, wanted))
-        elif unwanted := texts_of(name, wanted.values):
+            request.where.add(feature=name, any_of=values_to_strings(name, wanted))
+        elif unwanted := values_to_strings(name, wanted.values):
             request.where.add(feature=name, none_of=unwanted)
     return request
 
@@ -127,9 +127,9 @@ def _check_count(name: str, count: Any) -> None:
         )
 
 
-def similar_texts(items: FeatureValue) -> list[str]:
+def similar_to_strings(items: FeatureValue) -> list[str]:
     """Convert one item or several to the strings of `similar_to`. Raises BadRequestError if there are none."""
-    texts = [text for text in texts_of("similar_to", items) if text]
+    texts = [text for text in values_to_strings("similar_to", items) if text]
     if not texts:
         raise BadRequestError("a request for similar items has no item; send at least one ID")
     return texts
@@ -161,7 +161,7 @@ def set_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
         setattr(message, side, bound)
 
 
-def texts_of(name: str, values: Any) -> list[str]:
+def values_to_strings(name: str, values: Any) -> list[str]:
     """Convert None, a value or several values to the strings of a filter or of IDs. Raises FeatureValueError."""
     if hasattr(values, "to_pylist"):
         values = values.to_pylist()
@@ -170,19 +170,19 @@ def texts_of(name: str, values: Any) -> list[str]:
     elif isinstance(values, str | bytes | bytearray | Mapping) or not isinstance(values, Iterable):
         values = () if values is None else (values,)
     try:
-        return [(text_of(value) or "").encode().decode() for value in values]
+        return [(as_string(value) or "").encode().decode() for value in values]
     except (TypeError, UnicodeError) as error:
         raise FeatureValueError(name, f"{error}; use strings or numbers") from error
 
 
-def recommendation_of(response: pb.RecommendResponse) -> Recommendation:
-    found = prediction_of(response.prediction)
-    return recommendation_from(
+def decode_recommendation(response: pb.RecommendResponse) -> Recommendation:
+    found = decode_prediction(response.prediction)
+    return build_recommendation(
         found, response.items, response.among, response.reasons, response.next_page
     )
 
 
-def recommendation_from(
+def build_recommendation(
     prediction: Prediction,
     items: Iterable[str],
     among: int,

@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 _ITEM_BYTES, _CHECK_BYTES = IDENTITY_BITS // 8, 3
 
 
-def page_token(items: I64) -> str:
+def encode_page_token(items: I64) -> str:
     """Return the URL-safe token of the page that follows the items with these identities."""
     body = items.astype("<i8").view(np.uint8).reshape(-1, 8)[:, :_ITEM_BYTES].tobytes()
     return base64.urlsafe_b64encode(xxh32_digest(body)[:_CHECK_BYTES] + body).decode()
 
 
-def earlier_items(token: str, most: int) -> I64:
+def decode_page_token(token: str, most: int) -> I64:
     """Return the identities in a token, or none for "". Raises BadRequestError."""
     if not token:
         return np.empty(0, np.int64)

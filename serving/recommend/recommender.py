@@ -12,17 +12,17 @@ import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from trilith.model.features.entries import identities
-from trilith.model.models.recommender import Recommending
+from trilith.model.models.recommender import RecommenderCore
 from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import BadRequestError
-from trilith.serving.exploration.messages import explore_of
+from trilith.serving.exploration.messages import decode_explore
 from trilith.serving.exploration.policies import BEST_FIRST, SlateRequest
 from trilith.serving.recommend.embedded import EmbeddingRetriever
-from trilith.serving.recommend.filters import availability, filters_of, values_of
+from trilith.serving.recommend.filters import availability_filters, filter_values, parse_filters
 from trilith.serving.recommend.keeper_thread import KeeperThread
-from trilith.serving.recommend.pages import earlier_items, page_token
-from trilith.serving.recommend.selection import Caps, caps_of, select
+from trilith.serving.recommend.pages import decode_page_token, encode_page_token
+from trilith.serving.recommend.selection import AttributeCaps, parse_caps, select_items
 from trilith.serving.recommend.shortlist import DEFAULT_K, Search
 from trilith.serving.recommend.sourced import SourcedRetriever
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.predict.query import Query
     from trilith.serving.recommend.messages import TopItems
-    from trilith.serving.recommend.selection import Selected
+    from trilith.serving.recommend.selection import SelectedItems
     from trilith.serving.recommend.shortlist import Retriever, Shortlist
 
 # The longest wait of a request for a catalog that is loaded on demand.
@@ -41,7 +41,7 @@ _LOADING_S = 2.0
 _SEED = 4
 
 
-def recommender_of(
+def build_recommender(
     predictor: Predictor,
     settings: RecommendSettings | None,
     clock: Clock,
@@ -70,14 +70,16 @@ class Recommender:
     ) -> None:
         """Create a recommender. `most` limits k, the lists of a request, and the candidates of a shortlist."""
         self._spec = spec = predictor.spec
-        self._most, self._random_share = most, random_share
-        self._available = availability(settings, spec)
-        [self._item] = (feature for feature in spec.with_fids if feature.name == spec.recommended)
+        self._max_items, self._random_share = most, random_share
+        self._available = availability_filters(settings, spec)
+        [self._item] = (
+            feature for feature in spec.fid_features if feature.name == spec.recommended
+        )
         model = predictor.make_model()
-        self.is_sourced = isinstance(model, Recommending)
+        self.is_sourced = isinstance(model, RecommenderCore)
         self.retriever: Retriever = (
             SourcedRetriever(predictor, model, settings, clock)
-            if isinstance(model, Recommending)
+            if isinstance(model, RecommenderCore)
             else EmbeddingRetriever(predictor, settings, most)
         )
         self.keeper = self.retriever.keeper
@@ -103,33 +105,38 @@ class Recommender:
 
     def recommend(self, request: pb.RecommendRequest, context: Query) -> TopItems:
         """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
-        earlier = earlier_items(request.page, self._most)
-        search, limits = self._search(request, context), caps_of(request.max_per, self._spec)
+        earlier = decode_page_token(request.page, self._max_items)
+        search, limits = (
+            self._build_search(request, context),
+            parse_caps(request.max_per, self._spec),
+        )
         search.excluded = np.concatenate([search.excluded, earlier])
         trial_share = 0.0 if self._spec.selection is None else self._spec.selection.trial_share
         for shortlist in self.retriever.shortlists(search):
-            caps = Caps(limits, shortlist)
-            while not shortlist.confirm(
-                (selected := select(shortlist, search, caps, trial_share)).best
+            caps = AttributeCaps(limits, shortlist)
+            while not shortlist.confirm_selection(
+                (selected := select_items(shortlist, search, caps, trial_share)).best
             ):
                 pass
             if len(selected.best) == search.k:
                 break
             if limits and len(selected.best) > len(search.kept):
                 search.kept = shortlist.fids[selected.best]
-                search.unwanted = caps.used_up(selected.best)
+                search.unwanted = caps.exhausted_filters(selected.best)
         shown = np.concatenate([earlier, identities(shortlist.fids[selected.best])])
-        return _response(shortlist, selected, search)._replace(next_page=page_token(shown))
+        return _build_top_items(shortlist, selected, search)._replace(
+            next_page=encode_page_token(shown)
+        )
 
-    def _search(self, request: pb.RecommendRequest, context: Query) -> Search:
-        k = request.k or request.explore.places or min(DEFAULT_K, self._most)
+    def _build_search(self, request: pb.RecommendRequest, context: Query) -> Search:
+        k = request.k or request.explore.places or min(DEFAULT_K, self._max_items)
         for name, size in (("k", k), ("the length of exclude", len(request.exclude))):
-            if size > self._most:
+            if size > self._max_items:
                 raise BadRequestError(
-                    f"{name} is {size}, but this server's limit is {self._most} (serve.max_candidates)"
+                    f"{name} is {size}, but this server's limit is {self._max_items} (serve.max_candidates)"
                 )
-        filters = filters_of(request.where, self._spec) + self._available
-        excluded = values_of(self._item, request.exclude, self._spec).astype(np.int64)
+        filters = parse_filters(request.where, self._spec) + self._available
+        excluded = filter_values(self._item, request.exclude, self._spec).astype(np.int64)
         slate = self._slate_request(request, k)
         seed = xxh3_64_intdigest(b"" if slate is None else slate.request_id.encode(), _SEED)
         return Search(request, context, k, filters, excluded, slate, np.array([seed], np.uint64))
@@ -147,16 +154,16 @@ class Recommender:
             return None
         if request.similar_to or (named is None and default is None and self._random_share is None):
             return None
-        explore = explore_of(named, k, default or BEST_FIRST)
+        explore = decode_explore(named, k, default or BEST_FIRST)
         return SlateRequest(
             explore, request.request_id or secrets.token_hex(16), self._random_share
         )
 
 
-def _response(shortlist: Shortlist, selected: Selected, search: Search) -> TopItems:
+def _build_top_items(shortlist: Shortlist, selected: SelectedItems, search: Search) -> TopItems:
     """Return the selected items, with their propensities and what their impressions log."""
     best, slate, trials = selected
-    top = shortlist.response(best)
+    top = shortlist.build_response(best)
     if search.slate is None:
         return top
     top = top._replace(
@@ -169,7 +176,7 @@ def _response(shortlist: Shortlist, selected: Selected, search: Search) -> TopIt
         len(best) - trials,
         search.context.event_ts_us / 1e6,
     )
-    pairs = zip(outcomes.views.tolist(), outcomes.arrived_s.tolist(), strict=True)
+    pairs = zip(outcomes.views.tolist(), outcomes.first_seen_s.tolist(), strict=True)
     logged = {
         SOURCE: top.logged.get(SOURCE, ["model"] * ranked)[:ranked] + ["trial"] * trials,
         WAIT: [math.nan if views or at_s < 0 else max(now_s - at_s, 0.0) for views, at_s in pairs],

@@ -17,7 +17,7 @@ from trilith.model.fids import MISSING_IDENTITY
 from trilith.serving.errors import FeatureValueError
 from trilith.serving.exploration.policies import Explore, Slate
 from trilith.serving.predict.predictor import choose_slate
-from trilith.serving.recommend.factors import NO_VALUE, attributes_of_items
+from trilith.serving.recommend.factors import NO_VALUE, filterable_features
 from trilith.serving.recommend.filters import AttributeFilter
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ _NO_SLATE = Slate(_NONE, np.empty(0), np.empty(0), np.empty(0, np.bool_), np.emp
 _MOST_CHANCE = 0.1
 
 
-class Selected(NamedTuple):
+class SelectedItems(NamedTuple):
     """The indices of the selected candidates in display order. The last `trials` of them are on trial."""
 
     best: I64
@@ -41,12 +41,12 @@ class Selected(NamedTuple):
     trials: int = 0
 
 
-def caps_of(given: Mapping[str, int], spec: FeatureSpec) -> dict[str, int]:
+def parse_caps(given: Mapping[str, int], spec: FeatureSpec) -> dict[str, int]:
     """Return a request's `max_per` by feature name. Raises FeatureValueError."""
     if not given:
         return {}
     known = [
-        feature for feature in attributes_of_items(spec).values() if isinstance(feature, FidFeature)
+        feature for feature in filterable_features(spec).values() if isinstance(feature, FidFeature)
     ]
     # Requests refer to features by their column names.
     names = {feature.columns[0]: feature.name for feature in known} | {
@@ -64,7 +64,7 @@ def caps_of(given: Mapping[str, int], spec: FeatureSpec) -> dict[str, int]:
     return {names[name]: most for name, most in given.items()}
 
 
-class Caps:
+class AttributeCaps:
     """The most items per value of some attributes, among one shortlist. An item without a value is not capped."""
 
     def __init__(self, limits: Mapping[str, int], shortlist: Shortlist) -> None:
@@ -80,7 +80,7 @@ class Caps:
                     (name, value) for value in row if value not in (NO_VALUE, MISSING_IDENTITY)
                 )
 
-    def narrowed(self, order: I64) -> I64:
+    def within_caps(self, order: I64) -> I64:
         """Return the candidates that fit beside those before them in `order`."""
         if not self._limits:
             return order
@@ -91,7 +91,7 @@ class Caps:
                 kept.append(at)
         return np.array(kept, np.int64)
 
-    def used_up(self, best: I64) -> list[AttributeFilter]:
+    def exhausted_filters(self, best: I64) -> list[AttributeFilter]:
         """Return filters against the values of which the selected candidates have as many as they may."""
         counts = Counter(key for at in best.tolist() if self._limits for key in self._values[at])
         unset, filters = np.empty(0), []
@@ -101,20 +101,22 @@ class Caps:
         return filters
 
 
-def select(shortlist: Shortlist, search: Search, caps: Caps, trial_share: float) -> Selected:
+def select_items(
+    shortlist: Shortlist, search: Search, caps: AttributeCaps, trial_share: float
+) -> SelectedItems:
     """Return up to k of the allowed candidates. Raises BadRequestError if the policy does not suit the model."""
     allowed, wanted = shortlist.allowed, search.slate
     if wanted is None or not len(allowed):
-        return Selected(caps.narrowed(allowed)[: search.k])
+        return SelectedItems(caps.within_caps(allowed)[: search.k])
     scores, deviations = shortlist.scores, shortlist.deviations
     if search.request.max_per:
         bounds = scores if deviations is None else scores + deviations
         allowed = allowed[np.argsort(-bounds[allowed], kind="stable")]
-    trials, chances = _trials(shortlist, caps, allowed, search, trial_share)
+    trials, chances = _draw_trial_items(shortlist, caps, allowed, search, trial_share)
     for trial in trials.tolist():
         allowed = allowed[allowed != trial]
     if search.request.max_per:
-        allowed = caps.narrowed(np.append(trials, allowed))[len(trials) :]
+        allowed = caps.within_caps(np.append(trials, allowed))[len(trials) :]
     slate = _NO_SLATE
     if len(allowed) and (places := search.k - len(trials)):
         wanted = wanted._replace(explore=Explore(wanted.explore.policy, places))
@@ -130,16 +132,16 @@ def select(shortlist: Shortlist, search: Search, caps: Caps, trial_share: float)
         greedy_scores=np.concatenate([slate.greedy_scores, drawn]),
         is_random=slate.is_random,
     )
-    return Selected(best, slate, len(trials))
+    return SelectedItems(best, slate, len(trials))
 
 
-def _trials(
-    shortlist: Shortlist, caps: Caps, allowed: I64, search: Search, share: float
+def _draw_trial_items(
+    shortlist: Shortlist, caps: AttributeCaps, allowed: I64, search: Search, share: float
 ) -> tuple[I64, list[float]]:
     """Draw the items on trial in proportion to their odds of a click, and return them with their propensities."""
     if shortlist.on_trial is None:
         return _NONE, []
-    waiting, key = caps.narrowed(allowed[shortlist.on_trial[allowed]]), search.seed.tobytes()
+    waiting, key = caps.within_caps(allowed[shortlist.on_trial[allowed]]), search.seed.tobytes()
     # A fraction of a position goes to a trial in that fraction of the requests.
     places = min(share * search.k, _MOST_CHANCE * len(waiting))
     count = min(int(places + xxh3_64_intdigest(key) / 2**64), search.k)

@@ -64,13 +64,13 @@ class Shortlist(ABC):
     def attributes(self) -> Mapping[str, F64]:
         """Return the candidates' attributes, as filters read them."""
 
-    def confirm(self, best: I64) -> bool:
+    def confirm_selection(self, best: I64) -> bool:
         """Return whether the selected candidates can be returned. If not, `allowed` has shrunk."""
         del best
         return True
 
     @abstractmethod
-    def response(self, best: I64) -> TopItems:
+    def build_response(self, best: I64) -> TopItems:
         """Return the selected candidates, with their predictions and reasons."""
 
 

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.arrays import F32, I64, U64, Bool
-    from trilith.serving.recommend.catalog import ItemCatalog, Items
+    from trilith.serving.recommend.catalog import CatalogItems, ItemCatalog
 
     # Returns the original IDs of some items.
     Names = Callable[[U64], list[str]]
@@ -21,9 +21,9 @@ _LEAST_LIFT = 0.1
 _TINY = np.float32(1e-12)
 
 
-def embeddings_of(catalog: ItemCatalog, fids: U64) -> F32:
+def item_embeddings(catalog: ItemCatalog, fids: U64) -> F32:
     """Return the embeddings of items as float32[n, dim], with zeros for those that are not in the catalog."""
-    places = catalog.places(fids)
+    places = catalog.indices_of(fids)
     items = catalog.items  # read second, so that it includes all of these places
     found = np.zeros((len(fids), items.tiles.shape[1] - 1), np.float32)
     is_there = (places >= 0) & (places < len(items.fids))
@@ -31,13 +31,13 @@ def embeddings_of(catalog: ItemCatalog, fids: U64) -> F32:
     return found
 
 
-def direction_of(embeddings: F32) -> F32:
+def sum_unit_vectors(embeddings: F32) -> F32:
     """Return the sum of some embeddings, each scaled to length 1. It is zero if all of them are."""
-    total: F32 = _unit(embeddings).sum(axis=0)
+    total: F32 = _normalize_rows(embeddings).sum(axis=0)
     return total
 
 
-def nearest(items: Items, direction: F32, k: int, allowed: Bool) -> I64:
+def nearest_items(items: CatalogItems, direction: F32, k: int, allowed: Bool) -> I64:
     """Return the catalog indexes of the k allowed items with the highest cosine similarity, best first."""
     embeddings = items.tiles[:, 1:]
     lengths = np.sqrt(np.einsum("tdi,tdi->ti", embeddings, embeddings))
@@ -50,8 +50,8 @@ def nearest(items: Items, direction: F32, k: int, allowed: Bool) -> I64:
 
 def similarity_reasons(catalog: ItemCatalog, shown: U64, given: U64, names: Names) -> list[str]:
     """Return "similar to X" for each shown item, where X is the nearest of the given items in the catalog."""
-    embeddings = embeddings_of(catalog, given)
-    cosines = _unit(embeddings_of(catalog, shown)) @ _unit(embeddings).T
+    embeddings = item_embeddings(catalog, given)
+    cosines = _normalize_rows(item_embeddings(catalog, shown)) @ _normalize_rows(embeddings).T
     cosines[:, ~embeddings.any(axis=1)] = -np.inf
     return [f"similar to {name}" for name in names(given[cosines.argmax(axis=1)])]
 
@@ -64,11 +64,11 @@ def personal_reasons(
     An item is "popular" if the context barely raises its score. Otherwise the reason names the item of
     the history whose embedding has the largest positive dot product with its own, or is "for you".
     """
-    embeddings = embeddings_of(catalog, shown)
+    embeddings = item_embeddings(catalog, shown)
     is_personal = embeddings @ user_vector > _LEAST_LIFT
     reasons = ["for you" if personal else POPULAR for personal in is_personal.tolist()]
     if len(history) and len(shown):
-        products = embeddings @ embeddings_of(catalog, history).T
+        products = embeddings @ item_embeddings(catalog, history).T
         follow = np.flatnonzero(is_personal & (products.max(axis=1) > 0))
         for at, name in zip(follow, names(history[products.argmax(axis=1)[follow]]), strict=True):
             reasons[at] = f"after {name}" if name else reasons[at]
@@ -77,6 +77,6 @@ def personal_reasons(
     return reasons
 
 
-def _unit(embeddings: F32) -> F32:
+def _normalize_rows(embeddings: F32) -> F32:
     lengths = np.linalg.norm(embeddings, axis=1, keepdims=True)
     return np.asarray(embeddings / np.maximum(lengths, _TINY), np.float32)

@@ -23,14 +23,14 @@ from trilith.model.recommender.tables import (
     USERS,
     AddToHistory,
     history_entries,
-    joined_histories,
+    merge_histories,
 )
 from trilith.model.recommender.vector_source import NearVectors
-from trilith.ps.state.names import decoded_names
+from trilith.ps.state.names import decode_names
 from trilith.serving.exploration.policies import Optimistic
 from trilith.serving.prediction import Prediction
-from trilith.serving.recommend.factors import attributes_of_items
-from trilith.serving.recommend.filters import values_of
+from trilith.serving.recommend.factors import filterable_features
+from trilith.serving.recommend.filters import filter_values
 from trilith.serving.recommend.keeper import read_rows, warm_up_catalog
 from trilith.serving.recommend.messages import TopItems
 from trilith.serving.recommend.request_rules import check_context
@@ -43,9 +43,9 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.base.clock import Clock
     from trilith.model.batch import Batch
-    from trilith.model.models.recommender import Recommending
+    from trilith.model.models.recommender import RecommenderCore
     from trilith.model.recommender.candidates import CandidateSource
-    from trilith.model.recommender.retrieval import Retrieval, Retrieved
+    from trilith.model.recommender.retrieval import Retrieval, RetrievedCandidates
     from trilith.serving.config import RecommendSettings
     from trilith.serving.exploration.policies import Policy
     from trilith.serving.predict.predictor import Predictor
@@ -70,14 +70,14 @@ class SourcedRetriever(Retriever):
     def __init__(
         self,
         predictor: Predictor,
-        model: Recommending,
+        model: RecommenderCore,
         settings: RecommendSettings,
         clock: Clock,
     ) -> None:
         """Create the retriever, which uses `model` exclusively."""
         self._predictor, self._clock = predictor, clock
         self._retrieval = model.retrieval
-        features = {feature.name: feature for feature in predictor.spec.with_fids}
+        features = {feature.name: feature for feature in predictor.spec.fid_features}
         self._user, self._item = features[model.options.user], features[model.options.item]
         self._guest = features[model.options.guest or model.options.user]
         self._schema = pa.schema([(self._item.columns[0], pa.string())])
@@ -87,7 +87,7 @@ class SourcedRetriever(Retriever):
         )
         self._filtered = FilteredItems(predictor, vectors, settings.exact_up_to)
         self.keeper = self._filtered.keeper
-        self.needs_catalog = vectors is not None or bool(attributes_of_items(predictor.spec))
+        self.needs_catalog = vectors is not None or bool(filterable_features(predictor.spec))
 
     @property
     def default_policy(self) -> Policy | None:
@@ -96,9 +96,13 @@ class SourcedRetriever(Retriever):
     def warm_up(self) -> None:
         retrieval, pull = self._retrieval, self._predictor.pull
         with self._lock:
-            requests = self._requests(np.zeros(0, np.uint64), self._identities(["0"]), 0.0, None)
+            requests = self._build_requests(
+                np.zeros(0, np.uint64), self._to_identities(["0"]), 0.0, None
+            )
             contexts = np.zeros((1, len(retrieval.state.contexts)), np.uint64)
-            found = retrieval.retrieve(retrieval.in_feed(requests, contexts, pull), DEFAULT_K, pull)
+            found = retrieval.retrieve(
+                retrieval.with_feed_inputs(requests, contexts, pull), DEFAULT_K, pull
+            )
         if (clicks := retrieval.clicks) is not None:
             parameters = self._predictor.weights.read({}).dense[CLICKS]
             clicks.logits(parameters, retrieval.click_inputs(found, found.related))
@@ -110,36 +114,36 @@ class SourcedRetriever(Retriever):
         now_us, newest_us = context.event_ts_us, weights.version.newest_event_ts_us
         if not request.HasField("event_ts_us") and now_us > newest_us + _PAST_US:
             now_us = newest_us
-        batch = self._predictor.batch_of(context)
-        users = self._users(batch, request.guest)
-        similar_to, session = map(self._identities, (request.similar_to, request.session))
+        batch = self._predictor.build_batch(context)
+        users = self._user_fids(batch, request.guest)
+        similar_to, session = map(self._to_identities, (request.similar_to, request.session))
         if len(similar_to):
-            requests = self._requests(users[:0], similar_to, now_us / _US, weights.version)
+            requests = self._build_requests(users[:0], similar_to, now_us / _US, weights.version)
         else:
-            requests = self._requests(users, session, now_us / _US, weights.version)
+            requests = self._build_requests(users, session, now_us / _US, weights.version)
         if retrieval.clicks is not None:
             check_context(request, self._predictor.spec)
-            contexts = retrieval.state.contexts_in(batch)
-            requests = retrieval.in_feed(
+            contexts = retrieval.state.context_fids(batch)
+            requests = retrieval.with_feed_inputs(
                 requests, contexts, self._predictor.pull, search.seed, users[1:]
             )
-            context = self._with_guest(context, batch, request.guest)
+            context = self._add_guest_to_context(context, batch, request.guest)
         had = session[:0]
         if not (request.include_had or retrieval.state.repeats or len(similar_to)):
             # A session may be longer than a history, and retrieval checks only the first ID's seen items.
-            had = np.concatenate([session, self._guests_items(users[1:])])
+            had = np.concatenate([session, self._read_guest_items(users[1:])])
         excluded = np.concatenate([search.excluded, similar_to, had])[None]
-        served = _Served(
+        served = _RequestContext(
             *(self._predictor, retrieval, self._filtered, weights, context, self._schema),
             staleness_s=weights.version.staleness_s(self._clock.now_us()),
             is_similar=bool(len(similar_to)),
         )
-        for found, passing in self._candidates(requests, users, search, excluded):
-            yield _Listed(served, found, passing)
+        for found, passing in self._iter_candidates(requests, users, search, excluded):
+            yield _SourcedShortlist(served, found, passing)
 
-    def _candidates(
+    def _iter_candidates(
         self, requests: Requests, users: U64, search: Search, excluded: I64
-    ) -> Iterator[tuple[Retrieved, Bool]]:
+    ) -> Iterator[tuple[RetrievedCandidates, Bool]]:
         """Yield ever more candidates, with a mask of those that pass the filters and that no user has hidden."""
         pull, extra, scanned = self._predictor.pull, np.empty(0, np.int64), 0
         near, include_had = extra, search.request.include_had
@@ -154,9 +158,9 @@ class SourcedRetriever(Retriever):
                     requests, search.k, pull, excluded=excluded, extra=more, include_had=include_had
                 )
             fids = self._retrieval.state.item_fids(found.listed.items)
-            passing = self._filtered.pass_filters(fids, search.filters) & ~is_anonymous(fids)
+            passing = self._filtered.filter_mask(fids, search.filters) & ~is_anonymous(fids)
             for user in users[users != requests.users, None] if self._retrieval.state.hides else ():
-                passing &= ~self._retrieval.are_hidden(user, found.listed.items, pull)
+                passing &= ~self._retrieval.hidden_mask(user, found.listed.items, pull)
             yield found, passing
             if len(extra) < scanned:
                 return
@@ -167,7 +171,7 @@ class SourcedRetriever(Retriever):
             )
             extra = self._filtered.scan(scanned, search.filters + search.unwanted)
 
-    def _with_guest(self, context: Query, batch: Batch, guest: str) -> Query:
+    def _add_guest_to_context(self, context: Query, batch: Batch, guest: str) -> Query:
         """Put a request's `guest` into its context, so that the impressions count for that ID."""
         if not (guest and is_anonymous(batch.columns[self._guest.name].fids)[0]):
             return context
@@ -175,26 +179,26 @@ class SourcedRetriever(Retriever):
         at = row.schema.get_field_index(column)
         return replace(context, context=row.set_column(at, column, pa.array([guest])))
 
-    def _users(self, batch: Batch, guest: str) -> U64:
+    def _user_fids(self, batch: Batch, guest: str) -> U64:
         """Return the distinct feature IDs of a request's user and guests, in that order, without placeholders."""
         columns = batch.columns
         users = np.concatenate([columns[self._user.name].fids, columns[self._guest.name].fids])
         if guest:
-            given = values_of(self._guest, [guest], self._predictor.spec).astype(np.uint64)
+            given = filter_values(self._guest, [guest], self._predictor.spec).astype(np.uint64)
             users = np.append(users, given | slot_prefix(self._guest.name, self._guest.slot))
         return np.array([*dict.fromkeys(users[~is_anonymous(users)].tolist())], np.uint64)
 
-    def _guests_items(self, guests: U64) -> I64:
+    def _read_guest_items(self, guests: U64) -> I64:
         """Return the items that guests have had, if the model lists them."""
         state, pull = self._retrieval.state, self._predictor.pull
         if state.guest_slot is None or not len(guests):
             return np.empty(0, np.int64)
         return guest_items(state, guests, pull({USERS: guests})[USERS], pull)[1]
 
-    def _requests(self, users: U64, session: I64, now_s: float, version: object) -> Requests:
+    def _build_requests(self, users: U64, session: I64, now_s: float, version: object) -> Requests:
         """Return a request whose history joins those of `users`, followed by the items of the session."""
         if len(users):
-            history = joined_histories(self._predictor.pull({USERS: users})[USERS])
+            history = merge_histories(self._predictor.pull({USERS: users})[USERS])
         else:
             users = np.zeros(1, np.uint64)
             history = np.zeros((1, self._retrieval.state.history_width), np.float32)
@@ -204,14 +208,14 @@ class SourcedRetriever(Retriever):
             times_s = np.maximum(times_s, int(history.view(np.uint32)[0, HISTORY_HEAD]))
             entries = history_entries(session, times_s, np.ones(len(session), np.float32))
             AddToHistory().add(history, np.zeros(len(session), np.int64), entries)
-        return Requests.of(users[:1], np.array([now_s]), history, version)
+        return Requests.from_rows(users[:1], np.array([now_s]), history, version)
 
-    def _identities(self, names: Sequence[str]) -> I64:
-        return values_of(self._item, names, self._predictor.spec).astype(np.int64)
+    def _to_identities(self, names: Sequence[str]) -> I64:
+        return filter_values(self._item, names, self._predictor.spec).astype(np.int64)
 
 
 @dataclass(slots=True)
-class _Served:
+class _RequestContext:
     """What all shortlists of one request share. `schema` has the column of the items."""
 
     predictor: Predictor
@@ -224,18 +228,18 @@ class _Served:
     is_similar: bool
 
 
-class _Listed(Shortlist):
+class _SourcedShortlist(Shortlist):
     """The candidates of one retrieval. Only the names of the selected ones are read."""
 
-    def __init__(self, served: _Served, found: Retrieved, passing: Bool) -> None:
-        self._served, self._found, self._retrieval = served, found, served.retrieval
+    def __init__(self, served: _RequestContext, found: RetrievedCandidates, passing: Bool) -> None:
+        self._retriever, self._found, self._retrieval = served, found, served.retrieval
         retrieval, listed, dense = served.retrieval, found.listed, served.weights.dense
         self.fids = retrieval.state.item_fids(listed.items)
         self.scores = retrieval.ranker.scores(dense[RANKER], found.x)
         self._inputs: F32 | None = None
         clicks, exposure = retrieval.clicks, retrieval.exposure
         if clicks is None or exposure is None or listed.outcomes is None or served.is_similar:
-            order = self._by_similarity() if served.is_similar else np.argsort(-self.scores)
+            order = self._order_by_similarity() if served.is_similar else np.argsort(-self.scores)
             self.allowed = order[passing[order]]
             return
         self._inputs = retrieval.click_inputs(found, self.scores)
@@ -244,30 +248,32 @@ class _Listed(Shortlist):
             passing.nonzero()[0],
         )
         self.deviations, self.outcomes = (
-            clicks.deviations(listed),
+            clicks.logit_std_devs(listed),
             listed.outcomes.take(listed.places),
         )
-        on_trial = exposure.are_on_trial(listed.outcomes) & (listed.counts[:, -1] == 0)
+        on_trial = exposure.trial_mask(listed.outcomes) & (listed.counts[:, -1] == 0)
         self.on_trial = on_trial[listed.places]
 
     def attributes(self) -> Mapping[str, F64]:
-        return self._served.filtered.attributes(self.fids)
+        return self._retriever.filtered.attributes(self.fids)
 
-    def confirm(self, best: I64) -> bool:
+    def confirm_selection(self, best: I64) -> bool:
         """Return whether the selected items' names are stored. An item that was not admitted has none."""
-        sources, causes = self._strongest(best)
+        sources, causes = self._strongest_sources(best)
         distinct = [*{*causes}]
         fids = self._retrieval.state.item_fids(np.array(distinct, np.int64))
-        names, are_whole = self._names(np.concatenate([self.fids[best], fids]))
+        names, are_whole = self._item_names(np.concatenate([self.fids[best], fids]))
         if not all(are_whole[: len(best)]):
             self.allowed = np.setdiff1d(
                 self.allowed, best[~np.array(are_whole[: len(best)])], assume_unique=True
             )
-            self.allowed = self.allowed[np.flatnonzero(self._names(self.fids[self.allowed])[1])]
+            self.allowed = self.allowed[
+                np.flatnonzero(self._item_names(self.fids[self.allowed])[1])
+            ]
             return False
         of_causes, is_similar = (
             dict(zip(distinct, names[len(best) :], strict=True)),
-            self._served.is_similar,
+            self._retriever.is_similar,
         )
         self._chosen, self._sources = names[: len(best)], [source.name for source in sources]
         self._reasons = [
@@ -278,13 +284,13 @@ class _Listed(Shortlist):
         ]
         return True
 
-    def response(self, best: I64) -> TopItems:
-        served, clicks = self._served, self._retrieval.clicks
+    def build_response(self, best: I64) -> TopItems:
+        served, clicks = self._retriever, self._retrieval.clicks
         logged: dict[str, Any] = {}
         if clicks is None or self._inputs is None or self.deviations is None:
             probabilities, deviations = softmax(self.scores, self._found.listed.offsets)[best], None
         else:
-            inputs = clicks.at(self._inputs[best], np.arange(len(best)))
+            inputs = clicks.with_positions(self._inputs[best], np.arange(len(best)))
             probabilities = clicks.probabilities(served.weights.dense[CLICKS], inputs)
             deviations = self.deviations[best].astype(np.float32)
             logged = {clicks.column: inputs, SOURCE: self._sources}
@@ -300,7 +306,7 @@ class _Listed(Shortlist):
         query = replace(served.context, candidates=shown, is_ordered=True)
         return TopItems(self._chosen, query, prediction, among, self._reasons, logged=logged)
 
-    def _by_similarity(self) -> I64:
+    def _order_by_similarity(self) -> I64:
         """Order candidates by the sum of their likeness in each source, relative to that source's highest.
 
         By default, likeness is a source's support over the root of the popularity, as in a cosine similarity.
@@ -313,11 +319,11 @@ class _Listed(Shortlist):
                 total += own / own.max(initial=1e-9)
         return np.lexsort((-self.scores, -total))
 
-    def _strongest(self, best: I64) -> tuple[list[CandidateSource], list[int]]:
+    def _strongest_sources(self, best: I64) -> tuple[list[CandidateSource], list[int]]:
         """Return the source that supports each item most, and the identity of the item that led to it, or 0."""
         sources, supports = self._retrieval.sources, self._found.supports
         strengths = np.array([support.strength[best] for support in supports])
-        if self._served.is_similar:
+        if self._retriever.is_similar:
             strengths[[source.relates_items for source in sources]] *= 1e9
         strongest = strengths.argmax(axis=0).tolist()
         causes = [
@@ -326,5 +332,5 @@ class _Listed(Shortlist):
         ]
         return [sources[source] for source in strongest], causes
 
-    def _names(self, fids: U64) -> tuple[list[str], list[bool]]:
-        return decoded_names(fids, partial(read_rows, self._served.predictor.weights))
+    def _item_names(self, fids: U64) -> tuple[list[str], list[bool]]:
+        return decode_names(fids, partial(read_rows, self._retriever.predictor.weights))

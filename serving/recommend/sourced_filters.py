@@ -8,9 +8,9 @@ import numpy as np
 
 from trilith.model.features.entries import identities
 from trilith.model.recommender.kernels.merges import COUNTS, LATEST
-from trilith.model.recommender.tables import HALF_LIVES_S, ITEMS, doubles
-from trilith.serving.recommend.factors import ItemFactors, attributes_in, items_batch
-from trilith.serving.recommend.filters import passes
+from trilith.model.recommender.tables import HALF_LIVES_S, ITEMS, as_float64
+from trilith.serving.recommend.factors import ItemFactors, attributes_in, item_batch
+from trilith.serving.recommend.filters import filter_mask
 from trilith.serving.recommend.keeper import CatalogKeeper
 
 if TYPE_CHECKING:
@@ -43,9 +43,9 @@ class FilteredItems:
         self._unknown = np.full(spec.dense_width, np.nan, np.float32)
         self.keeper = CatalogKeeper(predictor, exact_up_to, self)
 
-    def of_items(self, fids: U64) -> ItemFactors:
+    def item_factors(self, fids: U64) -> ItemFactors:
         """Return the items' attributes, and a popularity that keeps its order while an item has no events."""
-        rows = doubles(np.ascontiguousarray(self._predictor.pull({ITEMS: fids})[ITEMS]))
+        rows = as_float64(np.ascontiguousarray(self._predictor.pull({ITEMS: fids})[ITEMS]))
         scores = np.log2(rows[:, COUNTS + _DAY] + 1e-9) + rows[:, LATEST] / HALF_LIVES_S[_DAY]
         factors = [(scores * _TINY).astype(np.float32)[:, None]]
         if self._vectors is not None:
@@ -55,25 +55,27 @@ class FilteredItems:
     def nearest(self, requests: Requests, k: int, filters: Sequence[AttributeFilter]) -> I64:
         """Return the identities of the items that pass the filters and are nearest to a request's history."""
         pull = self._predictor.pull
-        query = None if self._vectors is None else self._vectors.query(requests, pull)
+        query = None if self._vectors is None else self._vectors.query_vector(requests, pull)
         if query is None or not query.any():
             return np.empty(0, np.int64)
         # The history's own items are likely to be among the nearest.
         count = _NEAREST + k + requests.items.shape[1]
         return identities(self.keeper.search(query, count, filters))
 
-    def pass_filters(self, fids: U64, filters: Sequence[AttributeFilter]) -> Bool:
+    def filter_mask(self, fids: U64, filters: Sequence[AttributeFilter]) -> Bool:
         """Return a mask of the items whose newest attributes pass the filters."""
         every = np.ones(len(fids), np.bool_)
-        return passes(filters, self.attributes(fids), every) if filters and len(fids) else every
+        return (
+            filter_mask(filters, self.attributes(fids), every) if filters and len(fids) else every
+        )
 
     def scan(self, count: int, filters: Sequence[AttributeFilter]) -> I64:
         """Return the identities of up to `count` of the catalog's most popular items that pass the filters."""
         items = self.keeper.catalog.items
         items = items._replace(tiles=np.ascontiguousarray(items.tiles[:, :1]))
-        allowed = passes(filters, items.attributes, items.is_there)
-        return identities(items.fids[items.best(np.empty(0, np.float32), count, allowed)])
+        allowed = filter_mask(filters, items.attributes, items.is_there)
+        return identities(items.fids[items.top_k(np.empty(0, np.float32), count, allowed)])
 
     def attributes(self, fids: U64) -> Mapping[str, F64]:
         """Return the newest attributes of some items."""
-        return attributes_in(self._predictor, items_batch(self._predictor, fids, self._unknown))
+        return attributes_in(self._predictor, item_batch(self._predictor, fids, self._unknown))

@@ -41,7 +41,9 @@ class Changeover:
         self._cancelled = threading.Event()
         # The error of the last failed attempt, or None if no attempt has failed.
         self.fault: str | None = None
-        self._thread = threading.Thread(target=self._run, name="changeover", daemon=True)
+        self._thread = threading.Thread(
+            target=self._load_with_retries, name="changeover", daemon=True
+        )
 
     def start(self) -> None:
         self._thread.start()
@@ -52,7 +54,7 @@ class Changeover:
         if self.feed is not None:
             self.feed.close(timeout_s=0.0)
 
-    def _run(self) -> None:
+    def _load_with_retries(self) -> None:
         delays, failures = _FROM_STORE if self.feed is None else _FROM_LEADERS, 0
         while not self._cancelled.is_set():
             try:
@@ -61,19 +63,21 @@ class Changeover:
                     if self._cancelled.is_set():
                         break
             except Exception as error:  # noqa: BLE001  # keep serving the current set
-                self._record(error)
+                self._record_failure(error)
                 traceback.clear_frames(error.__traceback__)  # frees a half-loaded shard
                 failures += 1
-                self._cancelled.wait(delays.after(failures))
+                self._cancelled.wait(delays.delay_after(failures))
             else:
                 return
 
-    def _record(self, error: Exception) -> None:
+    def _record_failure(self, error: Exception) -> None:
         if self._cancelled.is_set():
             return
         is_first, self.fault = self.fault is None, f"{type(error).__name__}: {error}"
         feed = self.feed
-        what = "the held checkpoint" if feed is None else f"{feed.routing_table.shards} shard(s)"
+        what = (
+            "the held checkpoint" if feed is None else f"{feed.routing_table.shard_count} shard(s)"
+        )
         if not isinstance(error, PsError):
             logger.error("cannot switch to %s yet; will retry", what, exc_info=error)
         elif is_first:

@@ -38,7 +38,7 @@ class Encoding(Enum):
         """The number that identifies this encoding in kernels."""
         return _CODES[self]
 
-    def words(self, width: int) -> int:
+    def word_count(self, width: int) -> int:
         """Return the number of 32-bit words that `width` encoded weights occupy."""
         if self is Encoding.FLOAT32:
             return width
@@ -54,18 +54,18 @@ class Encoding(Enum):
         if self is Encoding.FLOAT32:
             return np.ascontiguousarray(weights).view(np.uint32)
         n, width = weights.shape
-        words = np.zeros((n, self.words(width)), dtype=np.uint32)
+        words = np.zeros((n, self.word_count(width)), dtype=np.uint32)
         if self is Encoding.FLOAT16:
             words.view(np.float16)[:, :width] = np.clip(weights, -_LARGEST_HALF, _LARGEST_HALF)
         elif self is Encoding.INT8:
-            scales = _rounded_up(np.abs(weights).max(axis=1) / np.float32(_INT8_STEPS))
+            scales = _round_up_to_bfloat16(np.abs(weights).max(axis=1) / np.float32(_INT8_STEPS))
             words.view(np.uint16)[:, 0] = scales.view(np.uint32) >> 16
             with np.errstate(invalid="ignore"):
                 steps = weights / np.where(scales > 0, scales, 1)[:, None]
             octets = words.view(np.int8)[:, layout.SCALE_BYTES :][:, :width]
             octets[:] = np.rint(np.nan_to_num(steps, posinf=0, neginf=0))
         else:
-            steps = np.floor(weights * _Q2_13_STEPS + _draws(fids, last_seen_s, width))
+            steps = np.floor(weights * _Q2_13_STEPS + _hashed_uniforms(fids, last_seen_s, width))
             steps = np.clip(steps, _Q2_13_LEAST, _Q2_13_MOST)
             words.view(np.int16)[:, :width] = np.where(np.isnan(steps), _Q2_13_NAN, steps)
         return words
@@ -79,14 +79,14 @@ _CODES = {
 }
 
 
-def _rounded_up(scales: F32) -> F32:
+def _round_up_to_bfloat16(scales: F32) -> F32:
     """Round non-negative float32 values up to bfloat16 precision, preserving NaN."""
     bits = np.where(np.isnan(scales), np.float32(np.nan), scales).view(np.uint32)
     rounded: F32 = ((bits + np.uint32(0xFFFF)) & np.uint32(0xFFFF_0000)).view(np.float32)
     return rounded
 
 
-def _draws(fids: U64, last_seen_s: U32, width: int) -> F64:
+def _hashed_uniforms(fids: U64, last_seen_s: U32, width: int) -> F64:
     """Return uniform float64[n, width] draws in [0, 1), hashed from feature ID, event time and column."""
     columns = np.arange(1, width + 1, dtype=np.uint64) * _GOLDEN
     mixed = (fids ^ (last_seen_s.astype(np.uint64) * _GOLDEN))[:, None] + columns

@@ -24,17 +24,17 @@ if TYPE_CHECKING:
 _SUFFIX = " (evidence)"
 
 
-def evidence_of(table: str) -> str:
+def evidence_table_name(table: str) -> str:
     """Return the name of the companion table that stores a weight table's data for uncertainty estimates."""
     return table + _SUFFIX
 
 
-def is_evidence(table: str) -> bool:
+def is_evidence_table(table: str) -> bool:
     """Return whether a table stores data for uncertainty estimates rather than weights."""
     return table.endswith(_SUFFIX)
 
 
-def evidence_table(table: TableSpec) -> TableSpec:
+def evidence_table_spec(table: TableSpec) -> TableSpec:
     """Return the spec of a table's uncertainty companion. Raises SpecError for an unsupported optimizer."""
     if table.optimizer.evidence(np.ones((1, table.state_width), np.float32)) is None:
         raise SpecError(
@@ -43,7 +43,7 @@ def evidence_table(table: TableSpec) -> TableSpec:
         )
     return replace(
         table,
-        name=evidence_of(table.name),
+        name=evidence_table_name(table.name),
         width=1,
         initializer=Initializer(),
         served_as="float32",
@@ -51,7 +51,7 @@ def evidence_table(table: TableSpec) -> TableSpec:
     )
 
 
-def with_evidence(
+def add_evidence_tables(
     tables: Mapping[str, TableDelta], uncertain: Mapping[str, TableSpec]
 ) -> dict[str, TableDelta]:
     """Return `tables` plus uncertainty data, derived from optimizer state, for each table in `uncertain`."""
@@ -60,8 +60,8 @@ def with_evidence(
         rows = tables.get(name)
         if rows is not None:
             evidence = spec.optimizer.evidence(rows.state)
-            assert evidence is not None  # noqa: S101  # evidence_table() ensures this
-            found[evidence_of(name)] = replace(
+            assert evidence is not None  # noqa: S101  # evidence_table_spec() ensures this
+            found[evidence_table_name(name)] = replace(
                 rows, weights=evidence[:, None], state=rows.state[:, :0]
             )
     return found

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from trilith.base.backoff import RetryDelays
-from trilith.base.contexts import Running
+from trilith.base.contexts import StartStopContext
 from trilith.base.errors import BlockGapError, ForeignBlockError, NotLeadingError, PsError
 from trilith.ps.status import ReplicaStatus
 
@@ -56,7 +56,7 @@ class FollowerStatus:
     last_error: str | None
 
 
-class Follower(Running):
+class Follower(StartStopContext):
     """Applies model updates from a feed to a replica, either in its own thread or through catch_up().
 
     The thread catches up every poll_s, and whenever the feed calls wake(). It survives all errors.
@@ -91,7 +91,7 @@ class Follower(Running):
         """Start the follower thread, which catches up immediately."""
         if self._thread is not None:
             raise RuntimeError("this follower has already been started; create a new one")
-        self._thread = threading.Thread(target=self._run, name="block-follower", daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, name="block-follower", daemon=True)
         self._thread.start()
 
     def wake(self) -> None:
@@ -128,14 +128,14 @@ class Follower(Running):
         """
         applied = 0
         errors: list[Exception] = []
-        behind = list(range(self._replica.shards))
+        behind = list(range(self._replica.shard_count))
         while behind and not self._stopping:
             # One read of each shard per round, so that a busy shard does not delay the others.
             for shard in tuple(behind):
                 try:
-                    step = self._advance(shard)
+                    step = self._apply_next_blocks(shard)
                 except Exception as error:  # noqa: BLE001  # raised below, once all were tried
-                    self._log(shard, error)
+                    self._log_error(shard, error)
                     traceback.clear_frames(error.__traceback__)  # frees a half-loaded shard
                     errors.append(error)
                     step = 0
@@ -146,19 +146,19 @@ class Follower(Running):
             raise errors[0]
         return applied
 
-    def _log(self, shard: int, error: Exception) -> None:
+    def _log_error(self, shard: int, error: Exception) -> None:
         """Log the first error of a series, and every unexpected error with its traceback."""
         text = f"shard {shard}: the replica cannot fetch or apply model updates; will retry"
         if not isinstance(error, PsError):
             logger.error(text, exc_info=error)
-        elif self._failures_in_a_row == 0 and not self._is_moving(error):
+        elif self._failures_in_a_row == 0 and not self._is_leader_change(error):
             logger.warning("%s: %s", text, error)
 
-    def _advance(self, shard: int) -> int:
+    def _apply_next_blocks(self, shard: int) -> int:
         """Apply a shard's next model updates, or reload a full snapshot if they are no longer available."""
         cursor = self._replica.cursor(shard)
         if cursor is None:
-            return self._start_over(shard)
+            return self._reload_base(shard)
         applied = 0
         try:
             for block in self._feed.read(shard, cursor.epoch, generation=cursor.generation):
@@ -169,47 +169,49 @@ class Follower(Running):
             # A restored shard always has a new generation, and the coordinator has reported the restore.
             level = logging.INFO if isinstance(error, ForeignBlockError) else logging.WARNING
             logger.log(level, "%s; reloading from a base snapshot", error)
-            return applied + self._start_over(shard)
+            return applied + self._reload_base(shard)
         return applied
 
-    def _start_over(self, shard: int) -> int:
+    def _reload_base(self, shard: int) -> int:
         applied = self._replica.apply_base(shard, self._feed.base(shard))
         self._bases_read += 1
         return int(applied)
 
-    def _run(self) -> None:
+    def _run_loop(self) -> None:
         while not self._stopping:
             try:
                 self.catch_up()
             except Exception as error:  # noqa: BLE001  # catch_up has logged it; the thread goes on
-                self._record_news(went_well=False)
-                if self._is_moving(error):
+                self._record_catch_up(went_well=False)
+                if self._is_leader_change(error):
                     self._moved_in_a_row += 1
-                    self._pause(min(self._delays.after(self._moved_in_a_row), _MOVED_DELAY_S))
+                    self._back_off(
+                        min(self._delays.delay_after(self._moved_in_a_row), _MOVED_DELAY_S)
+                    )
                     continue
                 self._failures += 1
                 self._failures_in_a_row += 1
                 self._last_error = f"{type(error).__name__}: {error}"
-                self._pause(self._delays.after(self._failures_in_a_row))
+                self._back_off(self._delays.delay_after(self._failures_in_a_row))
             else:
                 self._failures_in_a_row = self._moved_in_a_row = 0
-                self._record_news(went_well=True)
-                self._wait_for_news()
+                self._record_catch_up(went_well=True)
+                self._wait_for_updates()
 
-    def _record_news(self, *, went_well: bool) -> None:
+    def _record_catch_up(self, *, went_well: bool) -> None:
         if not self._replica.ready:
             self._replica.record_catch_up(is_current=went_well and self._is_current())
 
-    def _is_moving(self, error: Exception) -> bool:
+    def _is_leader_change(self, error: Exception) -> bool:
         """Return whether the error only means that the shard's leader has just changed."""
         return isinstance(error, NotLeadingError) and self._moved_in_a_row < _MOVED_TRIES
 
-    def _wait_for_news(self) -> None:
+    def _wait_for_updates(self) -> None:
         with self._changed:
             self._changed.wait_for(lambda: self._woken or self._stopping, self._poll_s)
             self._woken = False
 
-    def _pause(self, seconds: float) -> None:
+    def _back_off(self, seconds: float) -> None:
         """Wait after an error. stop() interrupts the wait, but wake() does not."""
         with self._changed:
             self._changed.wait_for(lambda: self._stopping, seconds)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
-from trilith.ps.stream import stage_at
+from trilith.ps.stream import current_stage
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block
@@ -29,10 +29,10 @@ class ShardVersion:
     sealed_us: int
 
     @classmethod
-    def of(cls, block: Block) -> Self:
+    def from_block(cls, block: Block) -> Self:
         """Return the version that a shard has after applying this block of changes."""
         sealed_us = block.sealed_us
-        if stage_at(block.positions) == "history":
+        if current_stage(block.positions) == "history":
             sealed_us = min(sealed_us, block.event_ts_us)
         return cls(block.shard, block.generation, block.epoch, block.event_ts_us, sealed_us)
 
@@ -90,7 +90,7 @@ class StalenessWindow:
             self._ring[self._recorded % len(self._ring)] = staleness_s
             self._recorded += 1
 
-    def by_shard(self) -> dict[int, float]:
+    def staleness_by_shard(self) -> dict[int, float]:
         """Return the staleness of each shard's newest update, in seconds."""
         with self._lock:
             return dict(sorted(self._by_shard.items()))

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.ps.block.log import payload_bytes
-from trilith.ps.dense.slices import join_on_read
+from trilith.ps.dense.slices import join_lazily
 from trilith.serving.errors import NotReadyError
 from trilith.serving.replica.freshness import (
     ModelVersion,
@@ -17,7 +17,7 @@ from trilith.serving.replica.freshness import (
     StalenessWindow,
 )
 from trilith.serving.replica.row_store import RowReader
-from trilith.serving.replica.shard_set import ShardSet, load_shard, owner_of
+from trilith.serving.replica.shard_set import ShardSet, load_shard, make_shard_router
 from trilith.serving.replica.weights import ModelWeights
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ class SyncTotals:
     rows: int = 0
     size_bytes: int = 0
 
-    def plus(self, block: Block) -> SyncTotals:
+    def with_block(self, block: Block) -> SyncTotals:
         rows = sum(len(table.fids) for table in block.tables.values())
         return SyncTotals(
             self.updates + 1, self.rows + rows, self.size_bytes + payload_bytes(block)
@@ -66,7 +66,7 @@ class SyncTotals:
 
 
 @dataclass(frozen=True, slots=True)
-class _Published:
+class _PublishedState:
     """The weights and version that readers see. The object is replaced atomically after each update."""
 
     shards: ShardSet
@@ -108,25 +108,25 @@ class Replica:
         self._needed = frozenset(dense)
         self._prepare = prepare
         self._window = StalenessWindow(4_096)
-        self._applying = threading.Lock()
+        self._apply_lock = threading.Lock()
         self.blocks_applied = 0
-        self._ignored = self._loading_rows = 0
+        self._ignored_count = self._loading_rows = 0
         self.synced = SyncTotals()
         self._ready = threading.Event()
-        self._when_ready: list[Callable[[], None]] = []
-        self._when_changed: Callable[[ShardSet], None] | None = None
+        self._ready_callbacks: list[Callable[[], None]] = []
+        self._on_change: Callable[[ShardSet], None] | None = None
         # Until it has caught up, a complete replica may be as old as the last checkpoint.
-        self._awaits_news = awaits_catch_up
-        self._whole_s: float | None = None
+        self._awaits_catch_up = awaits_catch_up
+        self._complete_since_s: float | None = None
         # Whether the coordinator is holding back model updates, and the checkpoint that was loaded for that.
         self.is_held = False
         self.held_at: Cursor | None = None
-        self._published = _Published(
+        self._published = _PublishedState(
             ShardSet((None,) * shards, dict(tables), owner), {}, ModelVersion(model), ready=False
         )
 
     @property
-    def shards(self) -> int:
+    def shard_count(self) -> int:
         return len(self._published.shards)
 
     @property
@@ -140,19 +140,19 @@ class Replica:
 
     def when_ready(self, callback: Callable[[], None]) -> None:
         """Call `callback` once when the replica becomes ready, or immediately if it already is."""
-        with self._applying:
+        with self._apply_lock:
             if not self._published.ready:
-                self._when_ready.append(callback)
+                self._ready_callbacks.append(callback)
                 return
         callback()
 
-    def when_changed(self, callback: Callable[[ShardSet], None]) -> None:
+    def set_change_listener(self, callback: Callable[[ShardSet], None]) -> None:
         """Set the single listener that gets the served shards now (if ready) and after every change.
 
         The listener is called in order, between model updates, and must return quickly.
         """
-        with self._applying:
-            self._when_changed = callback
+        with self._apply_lock:
+            self._on_change = callback
             if self._published.ready:
                 callback(self._published.shards)
 
@@ -161,18 +161,18 @@ class Replica:
 
         A fully loaded replica also becomes ready after a timeout, because old weights are better than none.
         """
-        with self._applying:
-            if self._whole_s is None or not self._awaits_news:
+        with self._apply_lock:
+            if self._complete_since_s is None or not self._awaits_catch_up:
                 return
-            if not is_current and self._clock.monotonic_s() - self._whole_s < _NEWS_S:
+            if not is_current and self._clock.monotonic_s() - self._complete_since_s < _NEWS_S:
                 return
-            self._awaits_news = False
+            self._awaits_catch_up = False
             became_ready = self._publish(self._published.shards)
         for callback in became_ready:
             callback()
 
     @property
-    def stores(self) -> Mapping[str, StoreFactory]:
+    def store_factories(self) -> Mapping[str, StoreFactory]:
         """The factory that creates the row storage of each embedding table, by table name."""
         return self._published.shards.stores
 
@@ -197,7 +197,7 @@ class Replica:
 
     def staleness_by_shard(self) -> dict[int, float]:
         """Return each shard's latest delay in seconds from reading an example to serving its update."""
-        return self._window.by_shard()
+        return self._window.staleness_by_shard()
 
     def stats(self) -> ReplicaStats:
         published = self._published
@@ -207,9 +207,9 @@ class Replica:
             version=published.version,
             staleness_s=self.staleness_s(),
             staleness=self._window.summary(),
-            rows=loading + sum(tables.rows() for tables in published.shards.tables()),
+            rows=loading + sum(tables.row_count() for tables in published.shards.tables()),
             blocks_applied=self.blocks_applied,
-            blocks_ignored=self._ignored,
+            blocks_ignored=self._ignored_count,
         )
 
     def apply(self, block: Block) -> bool:
@@ -220,18 +220,18 @@ class Replica:
         mismatched arrays. If a table fills up midway, the version does not advance, and the update can be
         applied again.
         """
-        return self._apply(block, lambda shards: shards.apply(self._prepare(block)))
+        return self._apply_block(block, lambda shards: shards.apply(self._prepare(block)))
 
-    def _apply(self, block: Block, changed: Callable[[ShardSet], ShardSet]) -> bool:
-        with self._applying:
+    def _apply_block(self, block: Block, changed: Callable[[ShardSet], ShardSet]) -> bool:
+        with self._apply_lock:
             shards = self._published.shards
-            if not shards.awaits(block, self.model):
-                self._ignored += 1
+            if not shards.should_apply(block, self.model):
+                self._ignored_count += 1
                 return False
             became_ready = self._publish(changed(shards))
             self.blocks_applied += 1
             if not block.base:
-                self.synced = self.synced.plus(block)
+                self.synced = self.synced.with_block(block)
             if block.ingest_us is not None and not block.base:
                 staleness_s = (self._clock.now_us() - block.ingest_us) / 1e6
                 self._window.record(staleness_s, block.shard)
@@ -241,15 +241,19 @@ class Replica:
 
     def apply_base(self, shard: int, pieces: Iterable[Block]) -> bool:
         """Load a shard's base snapshot from its pieces, and then serve it. Returns and raises like apply()."""
-        loaded, header = load_shard(self.model, shard, self._prepared(pieces), self.stores)
-        return self._apply(header, lambda shards: shards.with_shard(loaded))
+        loaded, header = load_shard(
+            self.model, shard, self._prepare_pieces(pieces), self.store_factories
+        )
+        return self._apply_block(header, lambda shards: shards.with_shard(loaded))
 
     def reshard(self, bases: Sequence[Iterable[Block]]) -> None:
         """Load and serve a new set of shards. See load() and switch()."""
-        for shards in self.load(bases, self.stores):
+        for shards in self.load(bases, self.store_factories):
             self.switch(shards)
 
-    def verified(self, bases: Callable[[], Sequence[Iterable[Block]]]) -> Sequence[Iterable[Block]]:
+    def verify_snapshots(
+        self, bases: Callable[[], Sequence[Iterable[Block]]]
+    ) -> Sequence[Iterable[Block]]:
         """Return bases() for load(), after reading them once if the replica is serving. Raises their errors.
 
         A switch frees each old shard early, so a shard that cannot be read would leave a mix of two versions.
@@ -272,12 +276,12 @@ class Replica:
 
         bases: The pieces of each shard's base snapshot. Raises ForeignBlockError or ShapeError.
         """
-        shards = ShardSet((None,) * len(bases), stores, owner_of(len(bases)))
+        shards = ShardSet((None,) * len(bases), stores, make_shard_router(len(bases)))
         for number, pieces in enumerate(bases):
-            loaded, _ = load_shard(self.model, number, self._prepared(pieces), stores)
+            loaded, _ = load_shard(self.model, number, self._prepare_pieces(pieces), stores)
             yield (shards := shards.with_shard(loaded))
 
-    def _prepared(self, pieces: Iterable[Block]) -> Iterator[Block]:
+    def _prepare_pieces(self, pieces: Iterable[Block]) -> Iterator[Block]:
         try:
             for piece in pieces:
                 self._loading_rows += sum(len(rows.fids) for rows in piece.tables.values())
@@ -285,18 +289,18 @@ class Replica:
         finally:
             self._loading_rows = 0
 
-    def follows(self, shards: int) -> bool:
+    def has_shard_count(self, shards: int) -> bool:
         """Return whether the replica can apply the updates of this many shards without loading a new set."""
-        return shards == self.shards and not self._published.shards.interim
+        return shards == self.shard_count and not self._published.shards.interim
 
     def switch(self, shards: ShardSet) -> None:
         """Atomically replace the served shards with a loaded set.
 
         A partly loaded set replaces only rows, which frees old shards early. Stop applying updates first.
         """
-        with self._applying:
+        with self._apply_lock:
             if all(shards.shards):
-                self._awaits_news = False
+                self._awaits_catch_up = False
             elif all(self._published.shards.shards):
                 shards = self._published.shards.with_rows_of(shards)
             else:
@@ -321,23 +325,23 @@ class Replica:
     def _publish(self, shards: ShardSet) -> list[Callable[[], None]]:
         """Atomically publish a shard set, and return the callbacks to run if the replica became ready."""
         before = self._published
-        present = shards.present()
+        present = shards.loaded_shards()
         held = {key: weights for shard in present for key, weights in shard.dense.items()}
-        dense = join_on_read(held, before.dense)
+        dense = join_lazily(held, before.dense)
         is_whole = len(present) == len(shards) and self._needed <= dense.keys()
-        if is_whole and self._whole_s is None:
-            self._whole_s = self._clock.monotonic_s()
-        after = _Published(
+        if is_whole and self._complete_since_s is None:
+            self._complete_since_s = self._clock.monotonic_s()
+        after = _PublishedState(
             shards=shards,
             dense=dense,
             version=replace(before.version, shards=tuple(shard.version for shard in present)),
-            ready=before.ready or (is_whole and not self._awaits_news),
+            ready=before.ready or (is_whole and not self._awaits_catch_up),
         )
         self._published = after
-        if after.ready and self._when_changed is not None:
-            self._when_changed(shards)
+        if after.ready and self._on_change is not None:
+            self._on_change(shards)
         due: list[Callable[[], None]] = []
         if after.ready and not before.ready:
             self._ready.set()
-            due, self._when_ready = self._when_ready, due
+            due, self._ready_callbacks = self._ready_callbacks, due
         return due

@@ -11,7 +11,7 @@ from trilith.base.backoff import RetryDelays
 from trilith.ps.net.feed import LeaderFeed
 from trilith.serving.replica.changeover import Changeover
 from trilith.serving.replica.follower import Follower
-from trilith.serving.replica.row_store import shared_stores, stores_of
+from trilith.serving.replica.row_store import make_factories, shared_stores
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -64,24 +64,24 @@ class LeaderReplication:
         self._checkpoints = checkpoints
         # The checkpoint to serve while updates are held, whether or not it has loaded yet.
         self._held_at: Cursor | None = None
-        self._changing = threading.RLock()
+        self._lock = threading.RLock()
         self._publishing = self._was_publishing = True
         self._stopped = False
         self._routing_table: RoutingTable | None = None
         self._feed: LeaderFeed | None = None
         # The object that applies model updates, or None while no leaders are followed.
         self.follower: Follower | None = None
-        self._change: Changeover | None = None
+        self._changeover: Changeover | None = None
 
     @property
     def fault(self) -> str | None:
         """The current error in fetching model updates, or None."""
-        change, feed = self._change, self._feed
+        change, feed = self._changeover, self._feed
         if change is not None:
             return change.fault  # the old leaders may serve other shards by now
         return None if feed is None else next(iter(feed.status().faults.values()), None)
 
-    def turn_to(
+    def set_routing_table(
         self, routing_table: RoutingTable, *, publishing: bool, checkpoint: Cursor | None = None
     ) -> None:
         """Replicate from the shard leaders in this routing table, unless a newer one is known. Does not
@@ -89,8 +89,8 @@ class LeaderReplication:
 
         If `publishing` is False, stop applying model updates, and serve `checkpoint` if one is given.
         """
-        with self._changing:
-            if self._stopped or not routing_table.shards:
+        with self._lock:
+            if self._stopped or not routing_table.shard_count:
                 return
             # Set this before following new leaders, which would otherwise deliver the held updates.
             self._was_publishing = self._publishing
@@ -102,10 +102,10 @@ class LeaderReplication:
             checkpoint = None if publishing or self._checkpoints is None else checkpoint
             is_new = checkpoint != self._held_at
             if is_new:
-                self._hold_at(checkpoint)
+                self._hold_checkpoint(checkpoint)
             if checkpoint is None and (is_new or routing_table is not known):
-                self._turn(routing_table)
-            for feed in (self._feed, None if self._change is None else self._change.feed):
+                self._apply_routing_table(routing_table)
+            for feed in (self._feed, None if self._changeover is None else self._changeover.feed):
                 if feed is not None and publishing:
                     feed.resume()
                 elif feed is not None:
@@ -113,10 +113,10 @@ class LeaderReplication:
 
     def stop(self) -> None:
         """Stop replication permanently. The replica remains readable."""
-        with self._changing:
+        with self._lock:
             self._stopped = True
-            change, feed, follower = self._change, self._feed, self.follower
-            self._change = None
+            change, feed, follower = self._changeover, self._feed, self.follower
+            self._changeover = None
         if change is not None:
             change.cancel()
         if feed is not None:
@@ -124,39 +124,41 @@ class LeaderReplication:
         if follower is not None:
             follower.stop()
 
-    def _hold_at(self, checkpoint: Cursor | None) -> None:
+    def _hold_checkpoint(self, checkpoint: Cursor | None) -> None:
         """Load and serve a checkpoint with its own shard count, whatever the leaders have. None ends that."""
         self._held_at, self._replica.held_at = checkpoint, None
         self._cancel_change()
         if checkpoint is not None and self._checkpoints is not None:
-            bases = partial(self._checkpoints.bases_at, checkpoint)
-            self._change = Changeover(
+            bases = partial(self._checkpoints.snapshots_at, checkpoint)
+            self._changeover = Changeover(
                 feed=None,
-                load=lambda: self._load(self._replica.verified(bases)),
-                take_over=self._take_over,
+                load=lambda: self._load_bases(self._replica.verify_snapshots(bases)),
+                take_over=self._switch_shards,
             )
-            self._change.start()
+            self._changeover.start()
 
     def _cancel_change(self) -> None:
-        if self._change is not None:
-            self._change.cancel()
-            self._change = None
+        if self._changeover is not None:
+            self._changeover.cancel()
+            self._changeover = None
 
-    def _turn(self, routing_table: RoutingTable) -> None:
-        feed = None if self._change is None else self._change.feed
-        if feed is not None and feed.routing_table.shards == routing_table.shards:
-            feed.turn_to(routing_table)
+    def _apply_routing_table(self, routing_table: RoutingTable) -> None:
+        feed = None if self._changeover is None else self._changeover.feed
+        if feed is not None and feed.routing_table.shard_count == routing_table.shard_count:
+            feed.set_routing_table(routing_table)
             return
         self._cancel_change()
-        if not self._replica.follows(routing_table.shards):
+        if not self._replica.has_shard_count(routing_table.shard_count):
             feed = self._new_feed(routing_table)
-            self._change = Changeover(feed, partial(self._load_from, feed), self._take_over)
-            self._change.start()
+            self._changeover = Changeover(
+                feed, partial(self._load_from_feed, feed), self._switch_shards
+            )
+            self._changeover.start()
         elif self._feed is None:
             self._feed = self._new_feed(routing_table)
-            self.follower = self._follow(self._feed)
+            self.follower = self._create_follower(self._feed)
         else:
-            self._feed.turn_to(routing_table)
+            self._feed.set_routing_table(routing_table)
 
     def _new_feed(self, routing_table: RoutingTable) -> LeaderFeed:
         feed = LeaderFeed(
@@ -171,30 +173,32 @@ class LeaderReplication:
         feed.on_leader_moved(self._look_up)
         return feed
 
-    def _follow(self, feed: LeaderFeed) -> Follower:
+    def _create_follower(self, feed: LeaderFeed) -> Follower:
         follower = Follower(
-            self._replica, feed, poll_s=_POLL_S, delays=_DELAYS, is_current=feed.is_current
+            self._replica, feed, poll_s=_POLL_S, delays=_DELAYS, is_current=feed.is_caught_up
         )
         feed.on_new_block(follower.wake)
         follower.start()
         return follower
 
-    def _load_from(self, feed: LeaderFeed) -> Iterator[ShardSet]:
-        return self._load([feed.base(shard) for shard in range(feed.routing_table.shards)])
+    def _load_from_feed(self, feed: LeaderFeed) -> Iterator[ShardSet]:
+        return self._load_bases(
+            [feed.base(shard) for shard in range(feed.routing_table.shard_count)]
+        )
 
-    def _load(self, bases: Sequence[Iterable[Block]]) -> Iterator[ShardSet]:
-        is_shared = bool(shared_stores(self._replica.stores))
-        return self._replica.load(bases, stores_of(self._specs(len(bases)), shared=is_shared))
+    def _load_bases(self, bases: Sequence[Iterable[Block]]) -> Iterator[ShardSet]:
+        is_shared = bool(shared_stores(self._replica.store_factories))
+        return self._replica.load(bases, make_factories(self._specs(len(bases)), shared=is_shared))
 
-    def _take_over(self, change: Changeover, shards: ShardSet) -> None:
+    def _switch_shards(self, change: Changeover, shards: ShardSet) -> None:
         """Switch the replica to a new set of shards, after resharding or from a held checkpoint.
 
         1. Stop replicating the old shard leaders, so that none of their updates reaches the new shards.
         2. Switch to the new shards that have loaded.
         3. Once all have loaded, replicate their leaders, starting from the loaded snapshots, unless held.
         """
-        with self._changing:
-            if self._stopped or self._change is not change:
+        with self._lock:
+            if self._stopped or self._changeover is not change:
                 return
             feed, follower = self._feed, self.follower
             if feed is not None:
@@ -209,7 +213,7 @@ class LeaderReplication:
             self.follower = None
             if not all(shards.shards):
                 return
-            self._feed, self._change, self._replica.held_at = change.feed, None, self._held_at
+            self._feed, self._changeover, self._replica.held_at = change.feed, None, self._held_at
             if change.feed is not None:
-                self.follower = self._follow(change.feed)  # 3
-        logger.info("now serving from %d shard(s)", self._replica.shards)
+                self.follower = self._create_follower(change.feed)  # 3
+        logger.info("now serving from %d shard(s)", self._replica.shard_count)

@@ -29,18 +29,18 @@ _LEAST_LINES = 2
 _numbers = itertools.count()
 
 
-def lines_for(rows: int) -> int:
+def lines_for_rows(rows: int) -> int:
     """Return the number of index buckets (cache lines) needed to hold `rows` rows without growing."""
     return max(_LEAST_LINES, int(rows / (_FULL * PLACES)) + 1)
 
 
-def most_used(lines: int) -> int:
+def max_index_entries(lines: int) -> int:
     """Return how many entries an index with `lines` buckets may use before it must grow."""
     return int(lines * PLACES * _FULL)
 
 
 @dataclass(frozen=True, slots=True)
-class _Areas:
+class _RegionSizes:
     """The sizes in bytes of a table's header, index and rows, each rounded up to whole huge pages."""
 
     header: int
@@ -49,11 +49,13 @@ class _Areas:
     capacity_rows: int
 
     @classmethod
-    def of(cls, capacity_rows: int, stride: int) -> Self:
+    def for_capacity(cls, capacity_rows: int, stride: int) -> Self:
         """Compute the sizes for a table of `capacity_rows` rows, with two index buffers and space to grow."""
-        index = 2 * _whole_pages(2 * lines_for(capacity_rows) * PLACES * _ENTRY_BYTES)
+        index = 2 * _round_up_to_huge_pages(
+            2 * lines_for_rows(capacity_rows) * PLACES * _ENTRY_BYTES
+        )
         # Slot 0 means none, and an update writes one extra slot before it frees the old one.
-        rows = _whole_pages((capacity_rows + 2) * stride * _WORD_BYTES)
+        rows = _round_up_to_huge_pages((capacity_rows + 2) * stride * _WORD_BYTES)
         return cls(_HUGE_PAGE_BYTES, index, rows, capacity_rows)
 
     @property
@@ -68,7 +70,7 @@ class RowMemory:
     number: An ID that is never reused within this process.
     """
 
-    def __init__(self, whole: U8, areas: _Areas, fd: int | None) -> None:
+    def __init__(self, whole: U8, areas: _RegionSizes, fd: int | None) -> None:
         self.number, self.capacity_rows = next(_numbers), areas.capacity_rows
         rows_at = areas.header + areas.index
         rows = whole[rows_at : rows_at + areas.rows]
@@ -92,43 +94,43 @@ class RowMemory:
             self.fd = None
 
     @classmethod
-    def private(cls, capacity_rows: int, stride: int) -> Self:
+    def create_private(cls, capacity_rows: int, stride: int) -> Self:
         """Reserve zeroed private memory. Raises SpecError if there is not enough address space."""
-        areas = _Areas.of(capacity_rows, stride)
+        areas = _RegionSizes.for_capacity(capacity_rows, stride)
         return cls(reserve(areas.total), areas, fd=None)
 
     @classmethod
-    def shared(cls, capacity_rows: int, stride: int) -> Self:
+    def create_shared(cls, capacity_rows: int, stride: int) -> Self:
         """Reserve zeroed memory that other processes can attach to. Raises SpecError."""
-        areas = _Areas.of(capacity_rows, stride)
+        areas = _RegionSizes.for_capacity(capacity_rows, stride)
         if not has_memory_files():
             raise SpecError("serve.processes above 1 needs Linux's memory files; set it to 1")
         # A memfd has no name, so a crash leaves nothing behind, and the /dev/shm limit does not apply.
         fd = memory_file("trilith-rows")
         try:
             os.ftruncate(fd, areas.total)
-            return cls(_mapped(fd, areas.total, mmap.PROT_READ | mmap.PROT_WRITE), areas, fd)
+            return cls(_map_shared(fd, areas.total, mmap.PROT_READ | mmap.PROT_WRITE), areas, fd)
         except BaseException:
             os.close(fd)
             raise
 
     @classmethod
-    def attached(cls, fd: int, capacity_rows: int, stride: int) -> Self:
+    def attach_readonly(cls, fd: int, capacity_rows: int, stride: int) -> Self:
         """Map another process's shared memory read-only. The caller keeps `fd`. Raises SpecError."""
-        areas = _Areas.of(capacity_rows, stride)
+        areas = _RegionSizes.for_capacity(capacity_rows, stride)
         # Kernels are compiled only for writable arrays, but an actual write would crash the process.
-        return cls(for_kernel(_mapped(fd, areas.total, mmap.PROT_READ)), areas, fd=None)
+        return cls(for_kernel(_map_shared(fd, areas.total, mmap.PROT_READ)), areas, fd=None)
 
     def discard(self, area: int, lines: int | None = None) -> None:
         """Release one of the two index buffers, which then reads as zeros. `lines` of it were in use."""
         used = self.arrays.entries.reshape(2, -1)[area]
         if lines is not None:
-            used = used[: _whole_pages(lines * PLACES * _ENTRY_BYTES) // _ENTRY_BYTES]
+            used = used[: _round_up_to_huge_pages(lines * PLACES * _ENTRY_BYTES) // _ENTRY_BYTES]
         if not discard_pages(used.ctypes.data, used.nbytes, shared=self.fd is not None):
             used[:] = 0
 
 
-def _mapped(fd: int, size: int, access: int) -> U8:
+def _map_shared(fd: int, size: int, access: int) -> U8:
     try:
         mapping = mmap.mmap(fd, size, flags=mmap.MAP_SHARED, prot=access)
     except (OSError, ValueError, OverflowError) as error:
@@ -139,5 +141,5 @@ def _mapped(fd: int, size: int, access: int) -> U8:
     return np.frombuffer(mapping, dtype=np.uint8)
 
 
-def _whole_pages(size: int) -> int:
+def _round_up_to_huge_pages(size: int) -> int:
     return -(-size // _HUGE_PAGE_BYTES) * _HUGE_PAGE_BYTES

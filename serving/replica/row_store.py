@@ -19,8 +19,8 @@ from trilith.ps.table.memory import reserved_rows
 from trilith.ps.table.policies import slot_policies
 from trilith.serving.kernels import layout, reading, row_values, search, writing
 from trilith.serving.replica.encoding import Encoding
-from trilith.serving.replica.evidence import evidence_table
-from trilith.serving.replica.row_memory import RowMemory, lines_for, most_used
+from trilith.serving.replica.evidence import evidence_table_spec
+from trilith.serving.replica.row_memory import RowMemory, lines_for_rows, max_index_entries
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -103,21 +103,21 @@ class ServingTable:
     @property
     def row_bytes(self) -> int:
         """The memory of one row, with its share of an index that is two thirds full."""
-        return 4 * self.form.stride + 12
+        return 4 * self.row_format.stride + 12
 
     @property
-    def form(self) -> layout.RowFormat:
+    def row_format(self) -> layout.RowFormat:
         """The memory layout of a row."""
         weights_at = layout.KEY_WORDS + self.spec.expires
         return layout.RowFormat(
-            stride=weights_at + self.encoding.words(self.spec.width),
+            stride=weights_at + self.encoding.word_count(self.spec.width),
             width=self.spec.width,
             seen_at=layout.KEY_WORDS if self.spec.expires else 0,
             weights_at=weights_at,
             encoding=self.encoding.code,
         )
 
-    def rules(self) -> row_values.ReadRules:
+    def read_rules(self) -> row_values.ReadRules:
         """Return the rules for reading missing and expired rows."""
         admission = AdmissionFilter({policy.slot: policy.admission for policy in self.spec.slots})
         policies = slot_policies(self.spec, self.seed, admission)
@@ -153,24 +153,26 @@ class RowReader:
         self.table = table
         self.memory = memory
         self._arrays = memory.arrays
-        self._form = table.form
-        self._arguments = reading.table_arguments(self._arrays, self._form, table.rules())
+        self._form = table.row_format
+        self._arguments = reading.table_arguments(self._arrays, self._form, table.read_rules())
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the memory in use, for pickle and copy. The writer must not change rows meanwhile."""
-        return {"table": self.table, "header": self._arrays.header, "parts": self._parts()}
+        return {"table": self.table, "header": self._arrays.header, "parts": self._used_views()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore the rows into private memory, even if the original was shared."""
         table = state["table"]
-        RowReader.__init__(self, table, RowMemory.private(table.capacity_rows, table.form.stride))
+        RowReader.__init__(
+            self, table, RowMemory.create_private(table.capacity_rows, table.row_format.stride)
+        )
         self._arrays.header[:] = state["header"]
         if state["header"][layout.NEXT_SLOT] > self.memory.capacity_rows + 2:
             raise TableFullError(table.spec.name, self.memory.capacity_rows)
-        for part, saved in zip(self._parts(), state["parts"], strict=True):
+        for part, saved in zip(self._used_views(), state["parts"], strict=True):
             part[:] = saved
 
-    def _parts(self) -> list[U64 | U32]:
+    def _used_views(self) -> list[U64 | U32]:
         """Return views of the index buffer and the rows that are in use."""
         header, entries = self._arrays.header, self._arrays.entries
         word = int(header[layout.INDEX])
@@ -188,7 +190,7 @@ class RowReader:
         return int(self._arrays.header[layout.LIVE])
 
     @property
-    def writes(self) -> int:
+    def write_count(self) -> int:
         """The number of rows written or removed so far."""
         return int(self._arrays.header[layout.WRITES])
 
@@ -196,7 +198,7 @@ class RowReader:
         fids = as_fids(fids)
         if out is None:
             out = np.empty((fids.size, self.width), dtype=np.float32)
-        read = reading.read_few if len(fids) <= BRIEF else reading.read
+        read = reading.read_few_rows if len(fids) <= BRIEF else reading.read_rows
         missing = read(*self._arguments, fids, out.reshape(-1), _scratch.homes, _scratch.entries)
         return out, int(missing)
 
@@ -208,19 +210,19 @@ class RowChanges:
         self._reader, self._slot = reader, slot
         self._seen: U64 = np.empty(0, np.uint64)
         # The index word and the write count at the last two scans.
-        self._looks = [(-1, -1)] * 2
+        self._last_scans = [(-1, -1)] * 2
 
-    def since_last(self) -> U64:
+    def take_changed_fids(self) -> U64:
         """Return the feature IDs written since the last call. The first call or an index rebuild yields all."""
-        arrays, form = self._reader.memory.arrays, self._reader.table.form
+        arrays, form = self._reader.memory.arrays, self._reader.table.row_format
         word = int(arrays.header[layout.INDEX])
-        now = word, self._reader.writes
+        now = word, self._reader.write_count
         # Require two equal scans, because a write is counted before it becomes visible.
-        if self._looks == [now, now]:
+        if self._last_scans == [now, now]:
             return self._seen[:0]
-        if word != self._looks[1][0]:
+        if word != self._last_scans[1][0]:
             self._seen = np.zeros((word & layout.LINES_MASK) * layout.PLACES, np.uint64)
-        self._looks = [self._looks[1], now]
+        self._last_scans = [self._last_scans[1], now]
         out = np.empty_like(self._seen)
         return out[: search.changed_fids(arrays, form, word, self._slot, self._seen, out)]
 
@@ -231,12 +233,12 @@ class TableStore(RowReader):
     def __init__(self, spec: TableSpec, *, seed: int, memory: RowMemory | None = None) -> None:
         """Create an empty store in `memory`, which must be zeroed. By default, private memory is used."""
         table = ServingTable(spec, seed)
-        memory = memory or RowMemory.private(table.capacity_rows, table.form.stride)
+        memory = memory or RowMemory.create_private(table.capacity_rows, table.row_format.stride)
         super().__init__(table, memory)
         header = memory.arrays.header
         header[layout.SALT] = secrets.randbits(63)
         header[layout.NEXT_SLOT] = 1
-        header[layout.INDEX] = lines_for(0)
+        header[layout.INDEX] = lines_for_rows(0)
 
     def upsert(self, fids: U64, weights: F32, last_seen_s: U32) -> None:
         """Insert or update rows. Raises TableFullError if the table is at capacity."""
@@ -244,9 +246,9 @@ class TableStore(RowReader):
         encoded = for_kernel(table.encoding.encode(weights, fids, last_seen_s).reshape(-1))
         fids, done = as_fids(fids), 0
         while True:
-            most = most_used(int(header[layout.INDEX]) & layout.LINES_MASK)
+            most = max_index_entries(int(header[layout.INDEX]) & layout.LINES_MASK)
             done = int(
-                writing.upsert(
+                writing.upsert_rows(
                     self._arrays,
                     self._form,
                     fids,
@@ -261,7 +263,7 @@ class TableStore(RowReader):
                 return
             if len(self) >= self.memory.capacity_rows:
                 raise TableFullError(table.spec.name, self.memory.capacity_rows)
-            self._grow(len(self) + (fids.size - done))
+            self._grow_index(len(self) + (fids.size - done))
 
     def set_clock(self, now_s: int) -> None:
         """Set the current event time, which determines the rows that have expired.
@@ -271,17 +273,17 @@ class TableStore(RowReader):
         self._arrays.header[layout.CLOCK_S] = min(max(now_s, 0), _LAST_SECOND)
 
     def remove(self, fids: U64) -> None:
-        writing.remove(self._arrays, self._form, as_fids(fids))
+        writing.remove_rows(self._arrays, self._form, as_fids(fids))
 
     def reserve_rows(self, rows: int) -> None:
         """Grow the index to its final size at once, rather than step by step."""
-        if lines_for(rows) > int(self._arrays.header[layout.INDEX]) & layout.LINES_MASK:
-            self._grow(rows, spare=_SPARE_AFTER_BASE)
+        if lines_for_rows(rows) > int(self._arrays.header[layout.INDEX]) & layout.LINES_MASK:
+            self._grow_index(rows, spare=_SPARE_AFTER_BASE)
 
-    def _grow(self, rows: int, spare: float = _SPARE) -> None:
+    def _grow_index(self, rows: int, spare: float = _SPARE) -> None:
         """Rebuild the index in its spare buffer, sized for `rows` rows and without tombstones."""
         old, rows = int(self._arrays.header[layout.INDEX]), min(rows, self.memory.capacity_rows)
-        writing.rebuild_index(self._arrays, self._form, lines_for(int(rows * (1 + spare))))
+        writing.rebuild_index(self._arrays, self._form, lines_for_rows(int(rows * (1 + spare))))
         self.memory.discard(old >> layout.LINES_BITS & 1, old & layout.LINES_MASK)
 
 
@@ -297,7 +299,7 @@ class TableStores:
         table = self.table
         memory = None
         if self.shared:
-            memory = RowMemory.shared(table.capacity_rows, table.form.stride)
+            memory = RowMemory.create_shared(table.capacity_rows, table.row_format.stride)
         return TableStore(table.spec, seed=table.seed, memory=memory)
 
 
@@ -308,12 +310,12 @@ def shared_stores(stores: Mapping[str, StoreFactory]) -> dict[str, TableStores]:
     }
 
 
-def stores_of(specs: Sequence[ShardSpec], *, shared: bool = False) -> dict[str, TableStores]:
+def make_factories(specs: Sequence[ShardSpec], *, shared: bool = False) -> dict[str, TableStores]:
     """Return a factory of per-shard row stores for each served table, including tables for uncertainty."""
     tables: dict[str, TableSpec] = {
         table.name: table for s in specs for table in s.tables if table.is_served
     }
-    beside = [evidence_table(table) for table in tables.values() if table.serves_evidence]
+    beside = [evidence_table_spec(table) for table in tables.values() if table.serves_evidence]
     tables |= {table.name: table for table in beside}
     return {
         name: TableStores(ServingTable(spec, specs[0].seed), shared)

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 from trilith.model.pipeline import Pipeline
 from trilith.ps.net.selection import Selection
-from trilith.ps.store.migration import padded
-from trilith.ps.store.rows import ALL_BUCKETS, in_buckets
-from trilith.serving.replica.evidence import with_evidence
+from trilith.ps.store.migration import pad_rows
+from trilith.ps.store.rows import ALL_BUCKETS, rows_in_buckets
+from trilith.serving.replica.evidence import add_evidence_tables
 from trilith.serving.replica.replica import Replica
-from trilith.serving.replica.row_store import stores_of
-from trilith.serving.replica.shard_set import owner_of
+from trilith.serving.replica.row_store import make_factories
+from trilith.serving.replica.shard_set import make_shard_router
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.rows import BucketRange
 
 
-def replica_of(
+def build_replica(
     specs: Sequence[ShardSpec],
     clock: Clock,
     *,
@@ -44,12 +44,12 @@ def replica_of(
     """
     return Replica(
         specs[0].model,
-        stores_of(specs, shared=shared),
+        make_factories(specs, shared=shared),
         clock,
         shards=len(specs),
-        owner=owner_of(len(specs)),
+        owner=make_shard_router(len(specs)),
         dense=[variable.name for spec in specs for variable in spec.dense],
-        prepare=served_blocks(specs, make_model=make_model, buckets=buckets),
+        prepare=make_block_preprocessor(specs, make_model=make_model, buckets=buckets),
         awaits_catch_up=awaits_catch_up,
     )
 
@@ -67,32 +67,34 @@ def served_selection(specs: Sequence[ShardSpec], buckets: BucketRange | None = N
     return Selection(tuple(sorted(columns.items())), buckets or ALL_BUCKETS)
 
 
-def served_blocks(
+def make_block_preprocessor(
     specs: Sequence[ShardSpec],
     *,
     make_model: Callable[[], Model] | None = None,
     buckets: BucketRange | None = None,
 ) -> Callable[[Block], Block]:
     """Return the function that preprocesses each model update before a replica applies it."""
-    offsets = [] if make_model is None else Pipeline.of(make_model()).offsets
+    offsets = [] if make_model is None else Pipeline.from_model(make_model()).offsets
     uncertain = {
         table.name: table for spec in specs for table in spec.tables if table.serves_evidence
     }
     # A store that is followed may not have been migrated yet.
-    widths = {table.name: table.width for spec in specs for table in spec.tables if table.is_state}
+    widths = {
+        table.name: table.width for spec in specs for table in spec.tables if table.is_state_table
+    }
     unserved = {table.name for spec in specs for table in spec.tables if not table.is_served}
 
-    def served(block: Block) -> Block:
+    def preprocess_block(block: Block) -> Block:
         for stage in offsets:
             stage.preload({name: delta.weights for name, delta in block.dense.items()})
         tables = {
-            name: padded(rows, widths.get(name, 0))
+            name: pad_rows(rows, widths.get(name, 0))
             for name, rows in block.tables.items()
             if name not in unserved
         }
         if buckets is not None:
-            tables = {name: in_buckets(rows, *buckets) for name, rows in tables.items()}
+            tables = {name: rows_in_buckets(rows, *buckets) for name, rows in tables.items()}
             block = replace(block, counters={})  # they announce the rows of all buckets
-        return replace(block, tables=with_evidence(tables, uncertain))
+        return replace(block, tables=add_evidence_tables(tables, uncertain))
 
-    return served
+    return preprocess_block

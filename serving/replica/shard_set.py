@@ -9,7 +9,7 @@ import numpy as np
 
 from trilith.base.allocator import trim_heap
 from trilith.base.errors import BlockGapError, ForeignBlockError, UnknownTableError
-from trilith.ps.shard.buckets import bucket_of, even_shard_map
+from trilith.ps.shard.buckets import even_shard_map, fid_buckets
 from trilith.ps.store.rows import bucket_ranges
 from trilith.serving.errors import NotReadyError
 from trilith.serving.replica.freshness import ShardVersion
@@ -61,15 +61,15 @@ class ShardSet:
     def __len__(self) -> int:
         return len(self.shards)
 
-    def present(self) -> list[ReplicaShard]:
+    def loaded_shards(self) -> list[ReplicaShard]:
         """Return the shards that have been loaded."""
         return [shard for shard in self.shards if shard is not None]
 
     def tables(self) -> list[TableReaders]:
         """Return the tables of each shard that holds rows."""
-        return [shard.tables for shard in self.interim.values() or self.present()]
+        return [shard.tables for shard in self.interim.values() or self.loaded_shards()]
 
-    def awaits(self, block: Block, model: str) -> bool:
+    def should_apply(self, block: Block, model: str) -> bool:
         """Return True if a block (a model update) should be applied, or False if it was already applied.
 
         Raises ForeignBlockError or BlockGapError if it does not continue the shard's current version.
@@ -84,7 +84,7 @@ class ShardSet:
         current = self.shards[block.shard]
         if current is None:
             # A shard's very first block needs no base.
-            if not block.base and block.follows.epoch != 0:
+            if not block.base and block.previous_cursor.epoch != 0:
                 raise BlockGapError(block.shard, 1, block.epoch)
             return True
         cursor = current.version
@@ -93,10 +93,10 @@ class ShardSet:
             return False
         if block.base and block.generation >= cursor.generation:
             return True
-        if block.follows == (cursor.epoch, cursor.generation):
+        if block.previous_cursor == (cursor.epoch, cursor.generation):
             return True
         if same:
-            raise BlockGapError(block.shard, cursor.epoch + 1, block.follows.epoch + 1)
+            raise BlockGapError(block.shard, cursor.epoch + 1, block.previous_cursor.epoch + 1)
         # A restored shard may be older than the served one, so only its base snapshot is reliable.
         raise ForeignBlockError(
             f"{where}: the update is from leader generation {block.generation}, but the replica follows "
@@ -120,8 +120,8 @@ class ShardSet:
                 "cannot apply a model update: the embedding tables are read-only in this process"
             )
         tables.apply(block)
-        dense.update(_dense_of(block))
-        return self.with_shard(ReplicaShard(tables, dense, ShardVersion.of(block)))
+        dense.update(_copy_dense(block))
+        return self.with_shard(ReplicaShard(tables, dense, ShardVersion.from_block(block)))
 
     def with_shard(self, shard: ReplicaShard) -> ShardSet:
         """Return this set with one shard replaced."""
@@ -130,13 +130,15 @@ class ShardSet:
 
     def with_rows_of(self, new: ShardSet) -> ShardSet:
         """Return this set with the rows of the first, loaded shards of `new`, and drop the tables they replace."""
-        loaded = _by_end_bucket(new)
-        kept = {end: shard for end, shard in _by_end_bucket(self).items() if end > max(loaded)}
+        loaded = _shards_by_end_bucket(new)
+        kept = {
+            end: shard for end, shard in _shards_by_end_bucket(self).items() if end > max(loaded)
+        }
         # If the layout stays, each shard reports the version of its rows, so that a mix of versions shows.
         same = new.shards if len(new) == len(self) else (None,) * len(self)
         emptied = tuple(
             replace(shard, tables=TableReaders({}), version=(other or shard).version)
-            for shard, other in zip(self.present(), same, strict=True)
+            for shard, other in zip(self.loaded_shards(), same, strict=True)
         )
         return replace(self, shards=emptied, interim=loaded | kept)
 
@@ -149,16 +151,16 @@ class ShardSet:
             raise UnknownTableError(table, sorted(self.stores))
         owners: npt.NDArray[np.integer[Any]]
         if self.interim:
-            owners = np.searchsorted(list(self.interim), bucket_of(fids), side="right")
+            owners = np.searchsorted(list(self.interim), fid_buckets(fids), side="right")
         elif len(self.shards) == 1 or self.owner is None:
-            return self._tables(0).read(table, fids)
+            return self._loaded_tables(0).read(table, fids)
         else:
             owners = self.owner(fids)
         rows: F32 | None = None
         missing = 0
         for shard in range(len(self.interim or self.shards)):
             here = np.flatnonzero(owners == shard)
-            found, absent = self._tables(shard).read(table, fids[here])
+            found, absent = self._loaded_tables(shard).read(table, fids[here])
             if rows is None:
                 rows = np.empty((len(fids), found.shape[1]), dtype=np.float32)
             rows[here] = found
@@ -166,7 +168,7 @@ class ShardSet:
         assert rows is not None  # noqa: S101  # there is at least one shard
         return rows, missing
 
-    def _tables(self, shard: int) -> TableReaders:
+    def _loaded_tables(self, shard: int) -> TableReaders:
         found = (tuple(self.interim.values()) or self.shards)[shard]
         if found is None:
             raise NotReadyError(
@@ -194,15 +196,17 @@ def load_shard(
     if tables is None:
         raise ForeignBlockError(f"received an empty base snapshot of shard {number} of {model!r}")
     trim_heap()  # release the memory used to read the pieces
-    return ReplicaShard(tables, _dense_of(piece), ShardVersion.of(piece)), replace(piece, base=True)
+    return ReplicaShard(tables, _copy_dense(piece), ShardVersion.from_block(piece)), replace(
+        piece, base=True
+    )
 
 
-def _by_end_bucket(of: ShardSet) -> dict[int, ReplicaShard]:
+def _shards_by_end_bucket(of: ShardSet) -> dict[int, ReplicaShard]:
     pairs = zip(bucket_ranges(len(of)), of.shards, strict=True)
     return dict(of.interim) or {own.end: replace(shard, dense={}) for own, shard in pairs if shard}
 
 
-def _dense_of(block: Block) -> dict[str, F32]:
+def _copy_dense(block: Block) -> dict[str, F32]:
     """Return copies of the dense variables in a model update.
 
     The originals are views into the update's buffer, and would keep the whole buffer in memory.
@@ -210,11 +214,11 @@ def _dense_of(block: Block) -> dict[str, F32]:
     return {name: delta.weights.copy() for name, delta in block.dense.items()}
 
 
-def owner_of(shards: int) -> Callable[[U64], I64]:
+def make_shard_router(shards: int) -> Callable[[U64], I64]:
     """Return a function that maps feature IDs to shard numbers (int64[n]) for `shards` equal shards."""
     shard_map = even_shard_map(shards)
 
-    def owner(fids: U64) -> I64:
-        return shard_map[bucket_of(fids)].astype(np.int64)
+    def route_to_shards(fids: U64) -> I64:
+        return shard_map[fid_buckets(fids)].astype(np.int64)
 
-    return owner
+    return route_to_shards

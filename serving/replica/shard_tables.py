@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.base.errors import ForeignBlockError, ShapeError
 from trilith.ps.block.pieces import announced_rows
-from trilith.serving.replica.evidence import evidence_of, is_evidence
+from trilith.serving.replica.evidence import evidence_table_name, is_evidence_table
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,9 +29,11 @@ class TableReaders:
     def __init__(self, readers: Mapping[str, RowReader | RowStore]) -> None:
         self.readers = readers
 
-    def rows(self) -> int:
+    def row_count(self) -> int:
         """Return the total number of rows, excluding the tables that only serve uncertainty estimates."""
-        return sum(len(reader) for name, reader in self.readers.items() if not is_evidence(name))
+        return sum(
+            len(reader) for name, reader in self.readers.items() if not is_evidence_table(name)
+        )
 
     def read(self, table: str, fids: U64) -> tuple[F32, int]:
         """Return one table's rows for `fids` as float32[n, width], and the number of missing rows."""
@@ -50,13 +52,13 @@ class ShardTables(TableReaders):
 
         Raises ForeignBlockError for an unknown table or ShapeError for mismatched arrays, changing nothing.
         """
-        self._check(block)
+        self._validate_block(block)
         for table, rows in announced_rows(block).items() if block.base else ():
-            for name in self._stores.keys() & {table, evidence_of(table)}:
+            for name in self._stores.keys() & {table, evidence_table_name(table)}:
                 self._stores[name].reserve_rows(rows)
         for table, delta in block.tables.items():
             self.write(table, delta)
-        self.advance(block.event_ts_us)
+        self.advance_clock(block.event_ts_us)
 
     def write(self, table: str, delta: TableDelta) -> None:
         """Write one table's changes. Readers see each row either before or after its change."""
@@ -73,12 +75,12 @@ class ShardTables(TableReaders):
             chunk = slice(start, start + chunk_rows)
             store.upsert(delta.fids[chunk], delta.weights[chunk], delta.last_seen_s[chunk])
 
-    def advance(self, event_ts_us: int) -> None:
+    def advance_clock(self, event_ts_us: int) -> None:
         """Set the event time used for expiry. Call this after writing rows, so that fresh rows never expire."""
         for store in self._stores.values():
             store.set_clock(event_ts_us // _MICROSECONDS)
 
-    def _check(self, block: Block) -> None:
+    def _validate_block(self, block: Block) -> None:
         for table, delta in block.tables.items():
             store = self._stores.get(table)
             if store is None:

@@ -41,8 +41,8 @@ class StoreReplication:
         # The error of the last attempt, or None if it succeeded.
         self.fault: str | None = None
         # Whether publishing is on, and otherwise the checkpoint to serve. Another thread replaces the pair.
-        self._wanted: tuple[bool, Cursor | None] = True, None
-        self._thread = threading.Thread(target=self._run, name="store-follower", daemon=True)
+        self._desired_state: tuple[bool, Cursor | None] = True, None
+        self._thread = threading.Thread(target=self._run_loop, name="store-follower", daemon=True)
 
     def start(self) -> None:
         """Start the replication thread, which catches up immediately."""
@@ -55,36 +55,38 @@ class StoreReplication:
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._thread.join(timeout_s)
 
-    def turn_to(self, *, publishing: bool, checkpoint: Cursor | None) -> None:
+    def set_publishing(self, *, publishing: bool, checkpoint: Cursor | None) -> None:
         """Resume updates, or stop them and serve `checkpoint` if one is given. Does not block."""
-        self._wanted = publishing, checkpoint
+        self._desired_state = publishing, checkpoint
 
     def catch_up(self) -> None:
         """Apply everything that the store currently has, unless publishing has stopped. Raises PsError.
 
         If the shard count has changed, the new set replaces the old one shard by shard.
         """
-        replica, (publishing, checkpoint) = self._replica, self._wanted
+        replica, (publishing, checkpoint) = self._replica, self._desired_state
         replica.is_held = not publishing
         if not publishing:
             if checkpoint is not None and checkpoint != replica.held_at:
                 replica.held_at = None
-                replica.reshard(replica.verified(partial(self._stored.bases_at, checkpoint)))
+                replica.reshard(
+                    replica.verify_snapshots(partial(self._stored.snapshots_at, checkpoint))
+                )
                 replica.held_at = checkpoint
             return
         replica.held_at = None
-        shards = self._stored.shards()
+        shards = self._stored.shard_count()
         if shards is None:
             raise NoCheckpointError(
                 "the store has no checkpoint of this model. Either the job has not written one yet, or "
                 "its features have changed; in that case, remove the model and add it again"
             )
-        if not self._replica.follows(shards):
+        if not self._replica.has_shard_count(shards):
             feed = _StoreFeed(self._replica, self._stored, shards)
-            replica.reshard(replica.verified(lambda: list(map(feed.base, range(shards)))))
+            replica.reshard(replica.verify_snapshots(lambda: list(map(feed.base, range(shards)))))
         self._follower.catch_up()
 
-    def _run(self) -> None:
+    def _run_loop(self) -> None:
         failures = 0
         while not self._stopped.is_set():
             try:
@@ -94,7 +96,7 @@ class StoreReplication:
                 if not isinstance(error, PsError):
                     logger.exception("cannot update a model from its store; will retry")
                 self.fault = str(error) if isinstance(error, PsError) else repr(error)
-                self._stopped.wait(_DELAYS.after(failures))
+                self._stopped.wait(_DELAYS.delay_after(failures))
             else:
                 failures, self.fault = 0, None
                 self._stopped.wait(self._poll_s)
@@ -111,8 +113,11 @@ class _StoreFeed:
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
         """Return a shard's next model updates. Raises ForeignBlockError if only a newer snapshot is stored."""
         at = Cursor(after_epoch, generation)
-        blocks = self._stored.read(shard, self._replica.shards, at)
-        if not blocks and self._stored.base(shard, self._replica.shards, beyond=at) is not None:
+        blocks = self._stored.read(shard, self._replica.shard_count, at)
+        if (
+            not blocks
+            and self._stored.base(shard, self._replica.shard_count, beyond=at) is not None
+        ):
             raise ForeignBlockError(
                 f"shard {shard}: no stored update follows version {after_epoch}"
             )
@@ -120,7 +125,7 @@ class _StoreFeed:
 
     def base(self, shard: int) -> Iterator[Block]:
         """Yield the shard's newest base snapshot. Raises NoCheckpointError if there is none."""
-        found = self._stored.base(shard, self._shards or self._replica.shards)
+        found = self._stored.base(shard, self._shards or self._replica.shard_count)
         if found is None:
             raise NoCheckpointError(f"the store has no complete checkpoint of shard {shard}")
         yield from found

@@ -5,7 +5,7 @@ Interface: `server.PredictServer`, `handlers.ModelHandlers`, `served_models`, `i
 
 from typing import TYPE_CHECKING
 
-from trilith._moved import forward
+from trilith._moved import make_forwarding_getattr
 
 if not TYPE_CHECKING:
-    __getattr__ = forward(__name__, "trilith.serving.server.server")
+    __getattr__ = make_forwarding_getattr(__name__, "trilith.serving.server.server")

@@ -8,7 +8,7 @@ import uuid
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
-from trilith.base.rpc.undecodable import decoded
+from trilith.base.rpc.undecodable import parse_message
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import (
     BadRequestError,
@@ -18,20 +18,20 @@ from trilith.serving.errors import (
     TooLateError,
     WrongModelError,
 )
-from trilith.serving.exploration.messages import explore_of
+from trilith.serving.exploration.messages import decode_explore
 from trilith.serving.exploration.policies import Explore, SlateRequest
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.inputs import TYPES
-from trilith.serving.predict.query import read_query, rules_of, with_fields
+from trilith.serving.predict.query import build_query_rules, ensure_fields, read_query
 from trilith.serving.prediction import (
     ResponseWriter,
     ServedFeatures,
-    explain_response_of,
-    version_message,
+    encode_explanation,
+    encode_version,
 )
-from trilith.serving.recommend.recommender import recommender_of
-from trilith.serving.recommend.request_rules import context_of
+from trilith.serving.recommend.recommender import build_recommender
+from trilith.serving.recommend.request_rules import context_query
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -94,13 +94,13 @@ class ModelHandlers:
         self._predictor = predictor
         self._metrics = metrics
         self._clock = clock
-        self._rules = rules_of(predictor.spec, max_candidates, max_ids)
-        self._direct = (
+        self._rules = build_query_rules(predictor.spec, max_candidates, max_ids)
+        self._fast_path = (
             FastPathReader(predictor.spec, max_candidates, max_ids)
             if FastPathReader.can_read(predictor.spec)
             else None
         )
-        self._write = ResponseWriter()
+        self._response_writer = ResponseWriter()
         self._new_id = new_id
         self._random_share = random_share
         self._impressions = impressions
@@ -116,17 +116,19 @@ class ModelHandlers:
             and predictor.weights is predictor.replica
             and not predictor.spec.computed
         )
-        self._served = repr(predictor.name)
+        self._served_names = repr(predictor.name)
         # The other served models that fill in features which this model lacks.
-        self._others: list[ModelHandlers] = []
+        self._other_models: list[ModelHandlers] = []
         self._has_warned = False
-        self._answers: Counter | None = None  # not counted while there is only one model
+        self._response_counter: Counter | None = None  # not counted while there is only one model
         # An explanation takes as long as dozens of predictions, so it has a separate lock.
-        self._explaining = threading.Lock()
-        self._explanations = threading.BoundedSemaphore(MOST_EXPLANATIONS)
-        self.recommender = recommender_of(predictor, recommend, clock, max_candidates, random_share)
+        self._explain_lock = threading.Lock()
+        self._explain_permits = threading.BoundedSemaphore(MOST_EXPLANATIONS)
+        self.recommender = build_recommender(
+            predictor, recommend, clock, max_candidates, random_share
+        )
 
-    def open(self, *, wait: bool = False) -> None:
+    def start(self, *, wait: bool = False) -> None:
         """Start background work once the replica is ready. With `wait`, block until retrieval works."""
         if self.recommender is not None:
             self.recommender.start()
@@ -134,7 +136,7 @@ class ModelHandlers:
                 self.recommender.wait_loaded(_LONGEST_LOAD_S)
 
     def close(self) -> None:
-        """Stop the background work that open() started."""
+        """Stop the background work that start() started."""
         if self.recommender is not None:
             self.recommender.close()
 
@@ -158,26 +160,28 @@ class ModelHandlers:
         histories = frozenset(name for model in models for name in model._rules.histories)  # noqa: SLF001
         also = frozenset(columns - self._rules.fields.keys())
         self._rules = replace(self._rules, also=also, histories=histories - also)
-        self._served = ", ".join(repr(model.name) for model in models)
-        self._answers = self._metrics.answers.labels(self.name) if len(models) > 1 else None
-        logged, others = self._filled_in(), []
+        self._served_names = ", ".join(repr(model.name) for model in models)
+        self._response_counter = (
+            self._metrics.answers.labels(self.name) if len(models) > 1 else None
+        )
+        logged, others = self._logged_feature_names(), []
         for model in models:
-            if not (names := model._filled_in()) <= logged:  # noqa: SLF001
+            if not (names := model._logged_feature_names()) <= logged:  # noqa: SLF001
                 logged |= names
                 others.append(model)
-        self._others = others
+        self._other_models = others
 
-    def _filled_in(self) -> set[str]:
+    def _logged_feature_names(self) -> set[str]:
         """Return the names of the stateful features that this model logs. A recommender logs none."""
         if self.recommender is not None and self.recommender.is_sourced:
             return set()
         return {feature.name for own in self._predictor.spec.enrichers for feature in own.features}
 
-    def _features_of_others(self, query: Query | WireRequest) -> Iterator[ServedFeatures]:
+    def _other_model_features(self, query: Query | WireRequest) -> Iterator[ServedFeatures]:
         """Yield the features that other models would have filled in, because they train on the impressions too."""
-        for other in self._others:
+        for other in self._other_models:
             try:
-                batch = other._batch_of(query)  # noqa: SLF001
+                batch = other._query_to_batch(query)  # noqa: SLF001
             except Exception as error:  # noqa: BLE001  # another model's fault must not fail the request
                 if not self._has_warned:
                     message = "some impressions lack the stateful features of model %s: %s"
@@ -186,17 +190,17 @@ class ModelHandlers:
             else:
                 yield ServedFeatures(other._predictor.spec, batch.columns, batch.dense)  # noqa: SLF001
 
-    def _batch_of(self, query: Query | WireRequest) -> Batch:
+    def _query_to_batch(self, query: Query | WireRequest) -> Batch:
         """Return this model's inputs for a request that another model has parsed."""
         predictor = self._predictor
         if not isinstance(query, WireRequest):
-            return predictor.batch_of(with_fields(query, predictor.fields))
+            return predictor.build_batch(ensure_fields(query, predictor.fields))
         own, time_us = self.decode(query.body), query.event_ts_us or 0
-        if self._direct is not None and isinstance(own, WireRequest):
-            features = self._direct.features(own, time_us)
+        if self._fast_path is not None and isinstance(own, WireRequest):
+            features = self._fast_path.extract_features(own, time_us)
             if features is not None:
-                return predictor.completed(features.batch(predictor.spec.layout))
-        return predictor.batch_of(self._query(own, time_us))
+                return predictor.enrich_batch(features.to_batch(predictor.spec.layout))
+        return predictor.build_batch(self._parse_query(own, time_us))
 
     def warm_up_model(self, *, once: bool = False) -> None:
         """Warm up every prediction path so that no request waits for compilation. Needs a ready replica.
@@ -204,96 +208,98 @@ class ModelHandlers:
         once: Only check one path, because this process already has the compiled code.
         Raises the same errors as Predictor.predict().
         """
-        if once and self._warm_up_model_directly(1):
+        if once and self._warm_up_fast_path(1):
             return
         self._predictor.warm_up_model()
-        self._warm_up_model_directly()
+        self._warm_up_fast_path()
         if self.recommender is not None:
             self.recommender.warm_up_model()
 
-    def _warm_up_model_directly(self, most: int | None = None) -> bool:
+    def _warm_up_fast_path(self, most: int | None = None) -> bool:
         """Warm up the fast request parser and scorer, and return whether they produced a prediction."""
-        if self._direct is None:
+        if self._fast_path is None:
             return False
         found, wanted = None, SlateRequest(Explore(self._predictor.default_policy), "")
-        for body in self._direct.rehearsals()[:most]:
-            found = self._predict_directly(self._direct.decode(body), self._clock.now_us(), wanted)
+        for body in self._fast_path.warm_up_requests()[:most]:
+            found = self._predict_fast_path(
+                self._fast_path.decode(body), self._clock.now_us(), wanted
+            )
             if found is not None:
-                self._write(found, "")
+                self._response_writer(found, "")
         return found is not None
 
     def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:
         """Decode the body of a Predict request. Raises protobuf's DecodeError."""
-        if self._direct is None:
-            return decoded(pb.PredictRequest, body)
-        return self._direct.decode(body)
+        if self._fast_path is None:
+            return parse_message(pb.PredictRequest, body)
+        return self._fast_path.decode(body)
 
     def predict(self, request: WireRequest | pb.PredictRequest, caller: Caller) -> bytes:
         """Score the candidates of a request from decode(), and return a serialized PredictResponse."""
-        return self._counted("Predict", self._predict, request, caller)
+        return self._run_with_metrics("Predict", self._predict, request, caller)
 
     def explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
         """Return each feature's contribution to the logit of the request's candidate."""
-        return self._counted("Explain", self._explain, request, caller)
+        return self._run_with_metrics("Explain", self._explain, request, caller)
 
     def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
         """Return the top-k items for the request's context."""
-        return self._counted("Recommend", self._recommend, request, caller)
+        return self._run_with_metrics("Recommend", self._recommend, request, caller)
 
     def describe(self, requested: str = "") -> pb.GetModelResponse:
         """Describe the served model. If `requested` is not empty, it must name this model."""
-        return self._counted("GetModel", self._describe, requested)
+        return self._run_with_metrics("GetModel", self._describe_model, requested)
 
     def _predict(self, request: WireRequest | pb.PredictRequest, caller: Caller) -> bytes:
         request_id = request.request_id
-        self._check_predicts(request.model)
-        self._take_turn(request.model, caller, self.turns)
+        self._check_can_predict(request.model)
+        self._acquire_compute_lock(request.model, caller, self.turns)
         try:
             is_set = isinstance(request, WireRequest) or request.HasField("explore")
             named, wanted = request.explore if is_set else None, None
             if request.places or named is not None:
                 # The request ID seeds the random choice, so a retry gets the same response.
                 request_id = request_id or self._new_id()
-                explore = explore_of(named, request.places, self._predictor.default_policy)
+                explore = decode_explore(named, request.places, self._predictor.default_policy)
                 wanted = SlateRequest(explore, request_id, self._random_share)
             now_us = self._clock.now_us()
-            found = self._predict_directly(request, now_us, wanted)
+            found = self._predict_fast_path(request, now_us, wanted)
             query: Query | WireRequest
             if found is not None and isinstance(request, WireRequest):
                 query = request
             else:
-                query = self._query(request, now_us)
+                query = self._parse_query(request, now_us)
                 found = self._predictor.predict(query, wanted)
             if self._impressions is not None:
                 if isinstance(query, WireRequest) and query.event_ts_us is None:
                     query = query._replace(event_ts_us=now_us)
-                request_id = self._impressions.offer(
+                request_id = self._impressions.enqueue(
                     query,
                     found,
                     request_id,
                     caller,
                     will_report=request.will_report,
-                    others=self._features_of_others(query),
+                    others=self._other_model_features(query),
                 )
         finally:
             self.turns.release()
         self._metrics.observe_prediction(len(found.probabilities), found.unknown_fids)
-        if self._answers is not None:
-            self._answers.inc()
-        return self._write(found, request_id)
+        if self._response_counter is not None:
+            self._response_counter.inc()
+        return self._response_writer(found, request_id)
 
-    def _predict_directly(
+    def _predict_fast_path(
         self, request: WireRequest | pb.PredictRequest, now_us: int, wanted: SlateRequest | None
     ) -> Prediction | None:
         """Predict on the fast path, or return None if the request needs the general path."""
-        if self._direct is None or not isinstance(request, WireRequest):
+        if self._fast_path is None or not isinstance(request, WireRequest):
             return None
         event_ts_us = now_us if request.event_ts_us is None else request.event_ts_us
-        features = self._direct.features(request, event_ts_us)
+        features = self._fast_path.extract_features(request, event_ts_us)
         return None if features is None else self._predictor.predict_features(features, wanted)
 
-    def _query(self, request: WireRequest | pb.PredictRequest, now_us: int) -> Query:
-        message = request.message() if isinstance(request, WireRequest) else request
+    def _parse_query(self, request: WireRequest | pb.PredictRequest, now_us: int) -> Query:
+        message = request.to_protobuf() if isinstance(request, WireRequest) else request
         return read_query(message, self._rules, now_us)
 
     def _recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
@@ -304,27 +310,29 @@ class ModelHandlers:
                 f"{{recommend: {{item: FEATURE}}}} to its job file, or send candidates to Predict"
             )
         self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
-        self._take_turn("", caller, self.turns)
+        self._acquire_compute_lock("", caller, self.turns)
         try:
             best = self.recommender.recommend(
-                request, context_of(request, self._rules, self._clock.now_us())
+                request, context_query(request, self._rules, self._clock.now_us())
             )
         finally:
             self.turns.release()
         request_id = request.request_id or best.prediction.request_id
         if self._impressions is not None and best.items:
-            request_id = self._impressions.offer(
+            request_id = self._impressions.enqueue(
                 best.query,
                 best.prediction,
                 request_id,
                 caller,
                 will_report=request.will_report,
                 more=best.logged,
-                others=self._features_of_others(best.query),
+                others=self._other_model_features(best.query),
             )
-        if self._answers is not None:
-            self._answers.inc()
-        prediction = pb.PredictResponse.FromString(self._write(best.prediction, request_id))
+        if self._response_counter is not None:
+            self._response_counter.inc()
+        prediction = pb.PredictResponse.FromString(
+            self._response_writer(best.prediction, request_id)
+        )
         return pb.RecommendResponse(
             items=best.items,
             prediction=prediction,
@@ -334,42 +342,42 @@ class ModelHandlers:
         )
 
     def _explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
-        self._check_predicts(request.model)
-        if not self._explanations.acquire(blocking=False):
+        self._check_can_predict(request.model)
+        if not self._explain_permits.acquire(blocking=False):
             raise ExplainBusyError(
                 "too many Explain requests are in flight on this server; try again shortly"
             )
         try:
-            self._take_turn(request.model, caller, self._explaining)
+            self._acquire_compute_lock(request.model, caller, self._explain_lock)
             try:
-                query = self._query(request, self._clock.now_us())
+                query = self._parse_query(request, self._clock.now_us())
                 found = self._predictor.explain(query, request.label)
             finally:
-                self._explaining.release()
+                self._explain_lock.release()
         finally:
-            self._explanations.release()
-        return explain_response_of(found, request.request_id)
+            self._explain_permits.release()
+        return encode_explanation(found, request.request_id)
 
-    def _take_turn(self, model: str, caller: Caller, turns: Turns) -> None:
+    def _acquire_compute_lock(self, model: str, caller: Caller, turns: Turns) -> None:
         """Check the requested model name and acquire the compute lock, which the caller must release."""
-        _check_waits(caller)
+        _check_caller_active(caller)
         self._check_model(model)
         if turns.acquire(blocking=False):
             return
         if not turns.acquire(timeout=_time_left_s(caller)):
             raise TooLateError
         try:
-            _check_waits(caller)
+            _check_caller_active(caller)
         except TooLateError:
             turns.release()
             raise
 
-    def _describe(self, requested: str) -> pb.GetModelResponse:
+    def _describe_model(self, requested: str) -> pb.GetModelResponse:
         self._check_model(requested)
         stats = self._predictor.replica.stats()
         return pb.GetModelResponse(
             name=self._predictor.name,
-            version=version_message(stats.version),
+            version=encode_version(stats.version),
             staleness_s=stats.staleness_s or 0.0,
             newest_event_ts_us=stats.version.newest_event_ts_us,
             ready=stats.ready,
@@ -378,7 +386,7 @@ class ModelHandlers:
             features=[_feature_message(field) for field in self._rules.fields.values()],
         )
 
-    def _check_predicts(self, requested: str) -> None:
+    def _check_can_predict(self, requested: str) -> None:
         if self.recommender is not None and self.recommender.is_sourced:
             self._check_model(requested)
             raise BadRequestError(
@@ -387,9 +395,9 @@ class ModelHandlers:
 
     def _check_model(self, requested: str) -> None:
         if requested and requested not in (self.name, self.fingerprint):
-            raise WrongModelError(requested, self._served)
+            raise WrongModelError(requested, self._served_names)
 
-    def _counted(
+    def _run_with_metrics(
         self, method: str, work: Callable[[*_Given], _Response], *given: *_Given
     ) -> _Response:
         """Run a handler and record its metrics. Unexpected errors are logged and raised as IncidentError."""
@@ -418,7 +426,7 @@ def _feature_message(field: InputField) -> pb.Feature:
     )
 
 
-def _check_waits(caller: Caller) -> None:
+def _check_caller_active(caller: Caller) -> None:
     if not caller.is_active():
         raise TooLateError
 

@@ -7,26 +7,26 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from trilith.base.rpc.http_calls import Endpoint, HttpError, HttpService, decoded_json
+from trilith.base.rpc.http_calls import Endpoint, HttpError, HttpService, decode_json_body
 from trilith.model.loss import LOGISTIC
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import ServingError
-from trilith.serving.predict.query import check_columns
+from trilith.serving.predict.query import check_column_count
 from trilith.serving.recommend.messages import (
     recommend_request,
     set_bounds,
-    similar_texts,
-    texts_of,
+    similar_to_strings,
+    values_to_strings,
 )
 from trilith.serving.server import json_messages as plain
-from trilith.serving.server.json_requests import PredictDecoder, as_mapping, set_shared
+from trilith.serving.server.json_requests import PredictDecoder, as_mapping, copy_common_fields
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.rpc.http_calls import HttpCall
     from trilith.base.rpc.intake import Rejected
-    from trilith.base.rpc.tokens import Tokens
+    from trilith.base.rpc.tokens import TokenChecker
     from trilith.serving.config import ServingConfig
     from trilith.serving.server.router import ModelRouter
 
@@ -34,8 +34,8 @@ _RECOMMEND = msgspec.json.Decoder(plain.RecommendRequest)
 _SIMILAR = msgspec.json.Decoder(plain.SimilarRequest)
 
 
-def predict_over_http(
-    router: ModelRouter, config: ServingConfig, tokens: Tokens | None, rejected: Rejected
+def build_http_service(
+    router: ModelRouter, config: ServingConfig, tokens: TokenChecker | None, rejected: Rejected
 ) -> HttpService:
     """Build the HTTP service. Pass the gRPC server's `tokens`, so that both count toward the same limits."""
     decode = PredictDecoder(config.max_candidates)
@@ -43,12 +43,12 @@ def predict_over_http(
     def predict(call: HttpCall) -> plain.PredictResponse:
         model, read = router.decode(decode(call.body).SerializeToString(deterministic=True))
         response = pb.PredictResponse.FromString(model.predict(read, call))
-        return plain.PredictResponse(**_prediction(response))
+        return plain.PredictResponse(**_prediction_json(response))
 
     def recommend(decoder: msgspec.json.Decoder[Any], call: HttpCall) -> plain.RecommendResponse:
-        response = router.recommend(_recommend_message(decoded_json(decoder, call.body)), call)
+        response = router.recommend(_recommend_message(decode_json_body(decoder, call.body)), call)
         return plain.RecommendResponse(
-            **_prediction(response.prediction),
+            **_prediction_json(response.prediction),
             items=response.items[:],
             among=response.among,
             reasons=response.reasons[:],
@@ -56,7 +56,7 @@ def predict_over_http(
         )
 
     def describe(call: HttpCall) -> plain.ModelResponse:
-        return _model(router.describe(call.parameters.get("model", "")))
+        return _model_json(router.describe(call.parameters.get("model", "")))
 
     endpoints = (
         Endpoint(
@@ -64,7 +64,7 @@ def predict_over_http(
             path="/v1/predict",
             method="Predict",
             summary="Score candidates for one context.",
-            work=_with_codes(predict),
+            work=_with_http_errors(predict),
             response=plain.PredictResponse,
             request=plain.PredictRequest,
             never_waits=lambda: router.never_waits,
@@ -74,7 +74,7 @@ def predict_over_http(
             path="/v1/recommend",
             method="Recommend",
             summary="Return the top-k items for one context. Requires the model kind recommender, or serve.recommend.",
-            work=_with_codes(partial(recommend, _RECOMMEND)),
+            work=_with_http_errors(partial(recommend, _RECOMMEND)),
             response=plain.RecommendResponse,
             request=plain.RecommendRequest,
         ),
@@ -83,7 +83,7 @@ def predict_over_http(
             path="/v1/similar",
             method="Similar",
             summary="Return the items most similar to one item or several. Has the requirements of /v1/recommend.",
-            work=_with_codes(partial(recommend, _SIMILAR)),
+            work=_with_http_errors(partial(recommend, _SIMILAR)),
             response=plain.RecommendResponse,
             request=plain.SimilarRequest,
         ),
@@ -92,7 +92,7 @@ def predict_over_http(
             path="/v1/model",
             method="GetModel",
             summary="Describe the features that a request may carry, and the freshness of the model.",
-            work=_with_codes(describe),
+            work=_with_http_errors(describe),
             response=plain.ModelResponse,
             query={
                 "model": "Name of the model, or the alias live or candidate. The default is the live model."
@@ -106,7 +106,7 @@ def predict_over_http(
     )
 
 
-def _with_codes(work: Callable[[HttpCall], object]) -> Callable[[HttpCall], object]:
+def _with_http_errors(work: Callable[[HttpCall], object]) -> Callable[[HttpCall], object]:
     def respond(call: HttpCall) -> object:
         try:
             return work(call)
@@ -122,12 +122,12 @@ def _recommend_message(
     """Convert a JSON recommend request to protobuf. Raises BadRequestError."""
     context, where = as_mapping(requested.context), as_mapping(requested.where)
     max_per = as_mapping(requested.max_per)
-    check_columns(len(context) + len(where) + len(max_per))
+    check_column_count(len(context) + len(where) + len(max_per))
     given = context, requested.k, None, requested.exclude
     build = partial(recommend_request, *given, max_per=max_per, page=requested.page)
     if isinstance(requested, plain.SimilarRequest):
         request = build()
-        request.similar_to.extend(similar_texts(requested.similar_to))
+        request.similar_to.extend(similar_to_strings(requested.similar_to))
     else:
         request = build(session=requested.session, guest=requested.guest)
         request.include_had = requested.include_had
@@ -135,15 +135,15 @@ def _recommend_message(
         condition = wanted if isinstance(wanted, plain.Filter) else plain.Filter(any_of=wanted)
         message = request.where.add(
             feature=name,
-            any_of=texts_of(name, condition.any_of),
-            none_of=texts_of(name, condition.none_of),
+            any_of=values_to_strings(name, condition.any_of),
+            none_of=values_to_strings(name, condition.none_of),
         )
         set_bounds(message, condition.at_least, condition.at_most)
-    set_shared(request, requested)
+    copy_common_fields(request, requested)
     return request
 
 
-def _prediction(response: pb.PredictResponse) -> dict[str, Any]:
+def _prediction_json(response: pb.PredictResponse) -> dict[str, Any]:
     """Return the fields of a JSON PredictResponse."""
     return {
         "probabilities": response.probabilities[:],
@@ -152,7 +152,7 @@ def _prediction(response: pb.PredictResponse) -> dict[str, Any]:
         "loss": response.loss or LOGISTIC.name,
         "staleness_s": response.staleness_s,
         "newest_event_ts_us": response.newest_event_ts_us,
-        "version": _version(response.version),
+        "version": _version_json(response.version),
         "unknown_fids": dict(response.unknown_fids),
         "heads": {head.name: head.scores[:] for head in response.heads},
         "choices": [plain.Choice(c.candidate, c.score, c.propensity) for c in response.choices],
@@ -160,7 +160,7 @@ def _prediction(response: pb.PredictResponse) -> dict[str, Any]:
     }
 
 
-def _version(version: pb.ModelVersion) -> plain.ModelVersion:
+def _version_json(version: pb.ModelVersion) -> plain.ModelVersion:
     shards = [
         plain.ShardVersion(shard.shard, shard.generation, shard.epoch, shard.event_ts_us)
         for shard in version.shards
@@ -168,14 +168,14 @@ def _version(version: pb.ModelVersion) -> plain.ModelVersion:
     return plain.ModelVersion(version.model, shards)
 
 
-def _model(response: pb.GetModelResponse) -> plain.ModelResponse:
+def _model_json(response: pb.GetModelResponse) -> plain.ModelResponse:
     return plain.ModelResponse(
         name=response.name,
         ready=response.ready,
         rows=response.rows,
         staleness_s=response.staleness_s,
         newest_event_ts_us=response.newest_event_ts_us,
-        version=_version(response.version),
+        version=_version_json(response.version),
         max_candidates=response.max_candidates,
         features=[
             plain.Feature(

@@ -21,11 +21,11 @@ import xxhash
 from trilith.base.clock import SystemClock
 from trilith.base.errors import TrilithError
 from trilith.base.stopwatch import Stopwatch
-from trilith.model.columns.arrow import take
-from trilith.model.columns.packed import members_of, pack
+from trilith.model.columns.arrow import take_rows
+from trilith.model.columns.packed import pack_column, packed_members
 from trilith.model.features.slates import LEAST_MEAN_SIZE
 from trilith.serving.errors import TooLateError
-from trilith.serving.predict.cells import WireRequest, columns_of
+from trilith.serving.predict.cells import WireRequest, cells_to_columns
 from trilith.serving.predict.query import Query
 from trilith.serving.prediction import ServedFeatures
 from trilith.serving.receipts import LONGEST_RECEIPT, RECEIPT_KEY, AwaitedReceipts
@@ -89,7 +89,7 @@ class ImpressionSink:
     append: Callable[[pa.RecordBatch], None]
 
 
-class _Responded(NamedTuple):
+class _LoggedResponse(NamedTuple):
     request_id: str
     query: Query | WireRequest
     prediction: Prediction
@@ -116,21 +116,21 @@ class ImpressionLog:
         self._settings = sink.settings
         self._append = sink.append
         self._metrics = metrics
-        self._waiting: deque[_Responded] = deque()
-        self._held = AwaitedReceipts[_Responded]()
+        self._queue: deque[_LoggedResponse] = deque()
+        self._awaited_receipts = AwaitedReceipts[_LoggedResponse]()
         self._clock = clock or SystemClock()
         # A process that was paused has not yet read the receipts that arrived during the pause.
-        self._attention = Stopwatch(self._clock)
+        self._stopwatch = Stopwatch(self._clock)
         self._is_failing, self._failed_s = False, float("-inf")
-        self._counting = threading.Lock()
+        self._count_lock = threading.Lock()
         self._bytes = 0
         self._first_sizes: list[int] = []
-        self._there = threading.Event()
+        self._has_work = threading.Event()
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="impressions", daemon=True)
+        self._thread = threading.Thread(target=self._writer_loop, name="impressions", daemon=True)
         self._thread.start()
 
-    def offer(
+    def enqueue(
         self,
         query: Query | WireRequest,
         prediction: Prediction,
@@ -152,12 +152,12 @@ class ImpressionLog:
         request_id = request_id or uuid.uuid4().hex
         if not self._is_in_sample(request_id):
             return request_id
-        shown = self._shown(query, prediction)
+        shown = self._shown_count(query, prediction)
         left_s = caller.time_remaining()
         if not caller.is_active() or (left_s is not None and left_s <= 0):
             self._metrics.impressions_unused.inc(shown)
             raise TooLateError
-        receipt = _receipt_of(caller)
+        receipt = _receipt_id(caller)
         context, candidates = query.sizes()
         known = (*others, *(() if prediction.known is None else (prediction.known,)))
         candidates += sum(getattr(value, "nbytes", 0) for value in (*known, *more.values()))
@@ -167,39 +167,41 @@ class ImpressionLog:
         if candidates // query.size + context > _LONGEST_BYTES or size > _MOST_BYTES:
             self._metrics.observe_drop(TOO_LARGE, records)
             return request_id
-        with self._counting:
-            is_too_much = len(self._waiting) + len(self._held) >= _MOST_WAITING
+        with self._count_lock:
+            is_too_much = len(self._queue) + len(self._awaited_receipts) >= _MOST_WAITING
             is_too_much |= self._bytes + size > _MOST_BYTES
             if not is_too_much:
                 self._bytes += size
-                responded = _Responded(
+                responded = _LoggedResponse(
                     request_id, query, prediction, size, will_report, more, known, records
                 )
                 if receipt is None:
-                    self._waiting.append(responded)
+                    self._queue.append(responded)
                 else:
-                    self._discard(self._held.hold(receipt, responded, self._attention.look()))
+                    self._discard_unused(
+                        self._awaited_receipts.hold(receipt, responded, self._stopwatch.elapsed_s())
+                    )
         if is_too_much:
             self._metrics.observe_drop(WRITE_FAILED if self._is_failing else QUEUE_FULL, records)
             return request_id
-        if not self._there.is_set():
-            self._there.set()
+        if not self._has_work.is_set():
+            self._has_work.set()
         return request_id
 
-    def take_receipts(self, used: Iterable[str], unused: Iterable[str]) -> None:
+    def apply_receipts(self, used: Iterable[str], unused: Iterable[str]) -> None:
         """Write the impressions of the responses that a client used, and discard the others."""
         for receipt in used:
-            with self._counting:
-                self._waiting.extend(self._held.take(receipt, used=True))
+            with self._count_lock:
+                self._queue.extend(self._awaited_receipts.take(receipt, used=True))
         for receipt in unused:
-            with self._counting:
-                self._discard(self._held.take(receipt, used=False))
-        self._there.set()
+            with self._count_lock:
+                self._discard_unused(self._awaited_receipts.take(receipt, used=False))
+        self._has_work.set()
 
     def close(self) -> None:
         """Flush queued impressions for up to a few seconds, then stop. Idempotent."""
         self._closed.set()
-        self._there.set()
+        self._has_work.set()
         self._thread.join(_CLOSE_S)
         if self._thread.is_alive() or self._is_failing:
             logger.warning("the server stops although its last impressions are not written")
@@ -208,20 +210,22 @@ class ImpressionLog:
         share = self._settings.sample
         return share >= 1.0 or xxhash.xxh3_64_intdigest(request_id.encode()) < share * 2.0**64
 
-    def _shown(self, query: Query | WireRequest, prediction: Prediction) -> int:
+    def _shown_count(self, query: Query | WireRequest, prediction: Prediction) -> int:
         if prediction.slate is not None:
             return len(prediction.slate.candidates)
         return min(query.size, self._settings.top or query.size)
 
-    def _discard(self, unused: Iterable[_Responded]) -> None:
+    def _discard_unused(self, unused: Iterable[_LoggedResponse]) -> None:
         """Drop responses that the client did not use, and count them in the metrics. Requires the lock."""
         for response in unused:
             self._bytes -= response.size
-            self._metrics.impressions_unused.inc(self._shown(response.query, response.prediction))
+            self._metrics.impressions_unused.inc(
+                self._shown_count(response.query, response.prediction)
+            )
 
     def _release_overdue(self) -> None:
-        with self._counting:
-            held, now_s = self._held, self._attention.look()
+        with self._count_lock:
+            held, now_s = self._awaited_receipts, self._stopwatch.elapsed_s()
             excess_bytes = self._bytes - _MOST_BYTES // 2
             while held and (
                 held.is_overdue(now_s)
@@ -231,42 +235,42 @@ class ImpressionLog:
             ):
                 response = held.take_oldest()
                 excess_bytes -= response.size
-                self._waiting.append(response)
+                self._queue.append(response)
                 self._metrics.impressions_unconfirmed.inc(
-                    self._shown(response.query, response.prediction)
+                    self._shown_count(response.query, response.prediction)
                 )
 
-    def _run(self) -> None:
+    def _writer_loop(self) -> None:
         is_busy = False
-        while self._waiting or self._held or not self._closed.is_set():
-            if not self._waiting:
-                self._there.wait(_POLL_S if self._held else None)
+        while self._queue or self._awaited_receipts or not self._closed.is_set():
+            if not self._queue:
+                self._has_work.wait(_POLL_S if self._awaited_receipts else None)
             self._closed.wait(_BUSY_GATHER_S if is_busy else _GATHER_S)
-            self._there.clear()
+            self._has_work.clear()
             self._release_overdue()
-            left = len(self._waiting)
+            left = len(self._queue)
             is_busy = left >= _BUSY
             while left:
                 count = min(left, _AT_ONCE)
                 left -= count
-                responded = [self._waiting.popleft() for _ in range(count)]
+                responded = [self._queue.popleft() for _ in range(count)]
                 self._write_all(responded)
-                with self._counting:
+                with self._count_lock:
                     self._bytes -= sum(response.size for response in responded)
 
-    def _write_all(self, responded: Sequence[_Responded]) -> None:
+    def _write_all(self, responded: Sequence[_LoggedResponse]) -> None:
         left = sum(response.records for response in responded)
         try:
             self._check_slates(responded)
-            for records in impressions(responded, self._settings):
-                self._write(records)
+            for records in build_impressions(responded, self._settings):
+                self._write_with_retries(records)
                 left -= records.num_rows
         except Exception:
             # One bad request must not stop later impressions from being written.
             logger.exception("cannot build %d impressions; dropping them", left)
             self._metrics.observe_drop(INVALID, left)
 
-    def _check_slates(self, responded: Sequence[_Responded]) -> None:
+    def _check_slates(self, responded: Sequence[_LoggedResponse]) -> None:
         """Warn once if the sizes of the first requests contradict the model's statistics."""
         known, sizes = responded and responded[0].prediction.known, self._first_sizes
         statistics = known.spec.statistics if known and self._settings.infers_slates else None
@@ -281,7 +285,7 @@ class ImpressionLog:
                 else "most requests have one candidate, but the statistics are for slates; set slates: off"
             )
 
-    def _write(self, records: pa.RecordBatch) -> None:
+    def _write_with_retries(self, records: pa.RecordBatch) -> None:
         """Write records, and retry while the disk fails. Later requests wait in the queue meanwhile."""
         until_s = self._clock.monotonic_s() + _RETRY_S
         while True:
@@ -308,18 +312,18 @@ def _log_failure(error: Exception) -> None:
     logger.error(message, error, exc_info=None if is_expected else error)
 
 
-def _receipt_of(caller: Caller) -> str | None:
+def _receipt_id(caller: Caller) -> str | None:
     """Return the ID that a gRPC client will send later to confirm that it used the response, if any."""
     metadata: Any = getattr(caller, "invocation_metadata", tuple)()
     receipt: str = next((value for key, value in metadata if key == RECEIPT_KEY), "")
     return receipt if 0 < len(receipt) <= LONGEST_RECEIPT else None
 
 
-def impressions(
-    responded: Sequence[_Responded], settings: ImpressionSettings
+def build_impressions(
+    responded: Sequence[_LoggedResponse], settings: ImpressionSettings
 ) -> Iterator[pa.RecordBatch]:
     """Yield a record for each shown candidate, best first, batching requests that have the same columns."""
-    alike: dict[tuple[object, ...], list[_Responded]] = defaultdict(list)
+    alike: dict[tuple[object, ...], list[_LoggedResponse]] = defaultdict(list)
     for response in responded:
         explores, specs = (
             response.prediction.slate is not None,
@@ -332,10 +336,12 @@ def impressions(
         else:
             alike[query.context.schema, query.candidates.schema, kind].append(response)
     for several in alike.values():
-        yield _batch(several, settings)
+        yield _impression_batch(several, settings)
 
 
-def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.RecordBatch:
+def _impression_batch(
+    responded: Sequence[_LoggedResponse], settings: ImpressionSettings
+) -> pa.RecordBatch:
     sizes = np.array([response.query.size for response in responded])
     scores = np.concatenate([response.prediction.probabilities for response in responded])
     firsts = np.cumsum(sizes) - sizes
@@ -371,29 +377,35 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
         # Log all candidates. Those outside the slate get nulls.
         at = np.full(len(scores), -1)
         at[order] = np.arange(len(order))
-        chosen = {name: take(pa.array(values), at) for name, values in chosen.items()}
+        chosen = {name: take_rows(pa.array(values), at) for name, values in chosen.items()}
         chosen[PLANNED] = chosen[POSITION].fill_null(-1)
         of, order = np.repeat(np.arange(len(responded)), sizes), np.arange(len(scores))
-    columns: dict[str, Any] = _given([response.query for response in responded], of, order, firsts)
+    columns: dict[str, Any] = _request_columns(
+        [response.query for response in responded], of, order, firsts
+    )
     for known in zip(*(response.known for response in responded), strict=True):
         # Log the values that the model saw, which were computed over all candidates, shown or not.
-        served = ServedFeatures.selected(known, order).columns()
-        replaced = {member for name in served for member in members_of(name)}
+        served = ServedFeatures.select_rows(known, order).columns()
+        replaced = {member for name in served for member in packed_members(name)}
         columns = {
             name: column for name, column in columns.items() if name not in replaced
         } | served
     for name in responded[0].more:
         values = np.concatenate([response.more[name] for response in responded])[order]
-        columns[name] = pack(values) if values.ndim > 1 else pa.array(values, from_pandas=True)
+        columns[name] = (
+            pack_column(values) if values.ndim > 1 else pa.array(values, from_pandas=True)
+        )
     items = columns.get(settings.item) if settings.item is not None else order - firsts[of]
     mine = {
-        REQUEST: take(pa.array([response.request_id for response in responded]), of),
+        REQUEST: take_rows(pa.array([response.request_id for response in responded]), of),
         ITEM: pa.nulls(len(of)) if items is None else items,
         POSITION: chosen.pop(POSITION),
         SHOWN_AT: np.array([response.query.event_ts_us for response in responded])[of],
         SCORE: scores[order].astype(np.float64),
-        MODEL: take(pa.array([response.prediction.model for response in responded]), of),
-        VERSION: take(pa.array([_reported(response.prediction) for response in responded]), of),
+        MODEL: take_rows(pa.array([response.prediction.model for response in responded]), of),
+        VERSION: take_rows(
+            pa.array([_format_version(response.prediction) for response in responded]), of
+        ),
         **chosen,
     }
     if settings.has_random_share:
@@ -407,12 +419,12 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
     return pa.RecordBatch.from_pydict({**columns, **mine})
 
 
-def _given(
+def _request_columns(
     queries: Sequence[Query | WireRequest], of: I64, order: I64, firsts: I64
 ) -> dict[str, Column]:
     """Return the values that the requests gave, for the candidates `order` of the requests `of`."""
     if parsed := [query for query in queries if isinstance(query, WireRequest)]:
-        return columns_of(parsed, of, order - firsts[of])
+        return cells_to_columns(parsed, of, order - firsts[of])
     own = [query for query in queries if isinstance(query, Query)]
     columns = {}
     for parts, rows in ([q.context for q in own], of), ([q.candidates for q in own], order):
@@ -420,10 +432,10 @@ def _given(
         for name in whole.column_names:
             column = whole.column(name)
             if not pt.is_null(column.type):
-                columns[name] = take(column.combine_chunks(), rows)
+                columns[name] = take_rows(column.combine_chunks(), rows)
     return columns
 
 
-def _reported(prediction: Prediction) -> str:
+def _format_version(prediction: Prediction) -> str:
     """Format the model version as one `generation.epoch` (fencing token, version) pair per shard."""
     return " ".join(f"{shard.generation}.{shard.epoch}" for shard in prediction.version.shards)

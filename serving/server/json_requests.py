@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from trilith.base.rpc.http_calls import decoded_json
-from trilith.base.rpc.json_bodies import check_containers
+from trilith.base.rpc.http_calls import decode_json_body
+from trilith.base.rpc.json_bodies import check_container_count
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError
-from trilith.serving.predict.query import check_columns, checked_size
+from trilith.serving.predict.query import check_column_count, validate_candidate_count
 from trilith.serving.requests import TRUSTED_TYPES, columnar_request, named_request
 from trilith.serving.server import json_messages as plain
 
@@ -35,27 +35,29 @@ class PredictDecoder:
 
     def __init__(self, max_candidates: int) -> None:
         self._max_candidates = max_candidates
-        self._last: _Layout = ()
+        self._last_layout: _Layout = ()
         self._expected: tuple[_Layout, msgspec.json.Decoder[Any]] | None = None
 
     def __call__(self, body: bytes) -> pb.PredictRequest:
         """Convert a request body. Raises HttpError or BadRequestError."""
-        requested, request = self._as_expected(body) or self._in_general(body)
+        requested, request = self._decode_expected(body) or self._decode_any_layout(body)
         request.places = requested.places
-        set_shared(request, requested)
+        copy_common_fields(request, requested)
         return request
 
-    def _as_expected(self, body: bytes) -> tuple[plain.PredictRequest, pb.PredictRequest] | None:
+    def _decode_expected(
+        self, body: bytes
+    ) -> tuple[plain.PredictRequest, pb.PredictRequest] | None:
         """Decode a body whose candidates have the expected layout, or return None."""
         if (expected := self._expected) is None:
             return None
         layout, decoder = expected
         try:
-            check_containers(body)
+            check_container_count(body)
             requested = decoder.decode(body)
             context, candidates = as_mapping(requested.context), requested.candidates
-            checked_size(len(candidates), self._max_candidates)
-            check_columns(len(context) + len(layout))
+            validate_candidate_count(len(candidates), self._max_candidates)
+            check_column_count(len(context) + len(layout))
             columns = zip(*map(msgspec.structs.astuple, candidates), strict=True)
             if request := columnar_request(context, zip(layout, columns, strict=True)):
                 return requested, request
@@ -65,33 +67,33 @@ class PredictDecoder:
             return None
         return None
 
-    def _in_general(self, body: bytes) -> tuple[plain.PredictRequest, pb.PredictRequest]:
-        requested = decoded_json(_PREDICT, body)
+    def _decode_any_layout(self, body: bytes) -> tuple[plain.PredictRequest, pb.PredictRequest]:
+        requested = decode_json_body(_PREDICT, body)
         context, candidates = as_mapping(requested.context), requested.candidates
         # Check the size first, because building an oversized message could take seconds.
-        checked_size(len(candidates), self._max_candidates)
-        check_columns(len(context) + max(map(len, candidates)))
+        validate_candidate_count(len(candidates), self._max_candidates)
+        check_column_count(len(context) + max(map(len, candidates)))
         first: Any = candidates[0]
         if first and set(map(len, candidates)) == {len(first)}:
             layout = tuple((name, type(first[name])) for name in sorted(first))
             columns = (((name, object), [*map(itemgetter(name), candidates)]) for name, _ in layout)
             with suppress(KeyError):
                 if request := columnar_request(context, columns):
-                    self._expect(layout)
+                    self._remember_layout(layout)
                     return requested, request
         return requested, named_request(context, [*map(as_mapping, candidates)])
 
-    def _expect(self, layout: _Layout) -> None:
+    def _remember_layout(self, layout: _Layout) -> None:
         if sum(len(name) for name, _ in layout) > _MOST_NAME_CHARACTERS:
             return
-        if layout == self._last:
+        if layout == self._last_layout:
             with suppress(ValueError):  # a name that needs escaping
-                self._expected = layout, _decoder_of(layout)
-        self._last = layout
+                self._expected = layout, _layout_decoder(layout)
+        self._last_layout = layout
 
 
 @lru_cache(_MOST_LAYOUTS)
-def _decoder_of(layout: _Layout) -> msgspec.json.Decoder[Any]:
+def _layout_decoder(layout: _Layout) -> msgspec.json.Decoder[Any]:
     """Return a decoder of the requests whose candidates all have exactly these features."""
     fields: list[Any] = [
         (f"f{at}", kind if kind in TRUSTED_TYPES else Any, msgspec.field(name=name))
@@ -109,7 +111,7 @@ def as_mapping(given: dict[str, Any] | list[None]) -> dict[str, Any]:
     return given if isinstance(given, dict) else {}
 
 
-def set_shared(
+def copy_common_fields(
     request: pb.PredictRequest | pb.RecommendRequest,
     requested: plain.PredictRequest | plain.RecommendRequest | plain.SimilarRequest,
 ) -> None:

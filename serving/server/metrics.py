@@ -66,7 +66,7 @@ class ServingMetrics:
         self._by_outcome: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
         self._rejections: dict[tuple[str, StatusCode], Counter] = {}
         # The request counts at which the latency histogram was last read, and its samples.
-        self._timed: tuple[list[Sample], list[Sample]] = [], []
+        self._cached_latency: tuple[list[Sample], list[Sample]] = [], []
         self._candidates = histogram(
             "trilith_serving_candidates",
             "Number of candidates per successful request.",
@@ -99,25 +99,25 @@ class ServingMetrics:
             "trilith_serving_impressions_unconfirmed",
             "Impressions that were logged although the client never confirmed that it used the response.",
         )
-        self._gauge(
+        self._new_gauge(
             "staleness_seconds", "Age of the weights of the live model; NaN until ready."
-        ).set_function(lambda: _or_nan(self.live.staleness_s()))
-        self._gauge(
+        ).set_function(lambda: _none_to_nan(self.live.staleness_s()))
+        self._new_gauge(
             "newest_event_timestamp_seconds",
             "Event time (Unix seconds) of the newest event that the live model was trained on; NaN "
             "until ready.",
         ).set_function(lambda: _newest_event_s(self.live))
-        self._gauge("ready", "1 once the replica has loaded a complete model.").set_function(
+        self._new_gauge("ready", "1 once the replica has loaded a complete model.").set_function(
             lambda: float(replica.ready)
         )
-        self._gauge(
+        self._new_gauge(
             "held",
             "1 while model updates are paused by an operator or by the model quality guard, otherwise 0.",
         ).set_function(lambda: float(replica.is_held))
-        self._gauge("rows", "Number of embeddings in the live model.").set_function(
+        self._new_gauge("rows", "Number of embeddings in the live model.").set_function(
             lambda: float(self.live.stats().rows)
         )
-        self._gauge(
+        self._new_gauge(
             "blocks_applied",
             "Number of blocks (incremental model updates) that the replica has applied.",
         ).set_function(lambda: float(replica.stats().blocks_applied))
@@ -126,7 +126,7 @@ class ServingMetrics:
         """Record the status code and latency of a finished request."""
         self._calls.append((method, code, seconds))
         if len(self._calls) >= _AT_ONCE:
-            self._count()
+            self._flush_measurements()
 
     def observe_rejection(self, method: str, code: StatusCode) -> None:
         """Record a request that was rejected before it started."""
@@ -144,28 +144,30 @@ class ServingMetrics:
         self._dropped.inc(impressions)
         self._dropped_by_reason.labels(reason).inc(impressions)
 
-    def requests(self) -> RequestCounts:
-        self._count()
-        calls, (known, latencies) = _samples(self._requests), self._timed
+    def request_counts(self) -> RequestCounts:
+        self._flush_measurements()
+        calls, (known, latencies) = _collect_samples(self._requests), self._cached_latency
         if calls != known:  # the histogram is slow to read, and each heartbeat needs it
-            self._timed = calls, (latencies := _samples(self._latency))
-        logged = _samples(self.impressions, self.impressions_unused, self._dropped_by_reason)
+            self._cached_latency = calls, (latencies := _collect_samples(self._latency))
+        logged = _collect_samples(
+            self.impressions, self.impressions_unused, self._dropped_by_reason
+        )
         return request_counts(sample[:3] for sample in (*calls, *latencies, *logged))
 
-    def answers_by_model(self) -> dict[str, int]:
+    def predictions_by_model(self) -> dict[str, int]:
         """Return each model's prediction count, which grows only while the server has several models."""
         return {
             sample.labels["model"]: int(sample.value)
-            for sample in _samples(self.answers)
+            for sample in _collect_samples(self.answers)
             if sample.name.endswith("_total")
         }
 
     def collect(self) -> tuple[()]:
         """Add buffered measurements to the Prometheus metrics before a scrape, and return no samples."""
-        self._count()
+        self._flush_measurements()
         return ()
 
-    def _count(self) -> None:
+    def _flush_measurements(self) -> None:
         """Add the buffered request measurements to the Prometheus metrics. Thread-safe."""
         with suppress(IndexError):
             while True:
@@ -176,7 +178,7 @@ class ServingMetrics:
                     self._by_outcome[method, code] = known
                 requests, latency = known
                 latency.observe(seconds)
-                requests.inc()  # last, so that requests() notices every new latency
+                requests.inc()  # last, so that request_counts() notices every new latency
         with suppress(IndexError):
             while True:
                 candidates, unknown_fids = self._predictions.popleft()
@@ -185,11 +187,11 @@ class ServingMetrics:
                     if count:
                         self._unknown.labels(table).inc(count)
 
-    def _gauge(self, name: str, text: str) -> Gauge:
+    def _new_gauge(self, name: str, text: str) -> Gauge:
         return Gauge(f"trilith_replica_{name}", text, registry=self.registry)
 
 
-def _samples(*metrics: Counter | Histogram) -> list[Sample]:
+def _collect_samples(*metrics: Counter | Histogram) -> list[Sample]:
     return [found for metric in metrics for family in metric.collect() for found in family.samples]
 
 
@@ -197,7 +199,7 @@ def _newest_event_s(replica: Replica) -> float:
     return replica.version().newest_event_ts_us / 1e6 if replica.ready else float("nan")
 
 
-def _or_nan(value: float | None) -> float:
+def _none_to_nan(value: float | None) -> float:
     return float("nan") if value is None else value
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base.contexts import Running
+from trilith.base.contexts import StartStopContext
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.serving.errors import ServerStartError
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from trilith.serving.config import ServingConfig
 
 
-class ModelServer(Running):
+class ModelServer(StartStopContext):
     """The base class of the Predict and Rows servers. Start and stop it from a single thread.
 
-    A subclass creates the gRPC server, and calls announce() once the model is loaded.
+    A subclass creates the gRPC server, and calls mark_ready() once the model is loaded.
     """
 
     _server: GrpcServer
@@ -45,15 +45,15 @@ class ModelServer(Running):
         except PortUnavailableError as error:
             raise ServerStartError(str(error)) from error
 
-    def announce(self) -> None:
+    def mark_ready(self) -> None:
         """Report SERVING to health checks, unless the server is stopping."""
         if not self._stopping:
-            self._server.health.announce(serving=True)
+            self._server.health.set_serving(serving=True)
 
-    def withdraw(self) -> None:
+    def mark_not_ready(self) -> None:
         """Report NOT_SERVING to health checks but keep serving, so that clients move to other servers."""
         self._stopping = True
-        self._server.health.announce(serving=False)
+        self._server.health.set_serving(serving=False)
 
     def stop(self, grace_s: float | None = None) -> bool:
         """Report NOT_SERVING, reject new requests and drain those in flight. Safe to call again.

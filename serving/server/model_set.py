@@ -12,7 +12,7 @@ from trilith.base.errors import PsError
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.store.opening import open_location
 from trilith.serving.predict.predictor import Predictor
-from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.replica.store_replication import StoreReplication
 from trilith.serving.server.served_models import ModelsReport, ModelStatus, ServedModels
 from trilith.serving.server.traffic_split import TrafficSplit
@@ -32,7 +32,7 @@ _LIVE_FIRST_S = 60.0
 
 
 @dataclass(slots=True)
-class _Followed:
+class _FollowedModelState:
     """A model trained by another job. `answers` holds its request handlers once it has warmed up."""
 
     wanted: FollowedModel
@@ -56,30 +56,33 @@ class ModelSet:
         self._server = server
         self._clock = clock
         self._on_change = on_change
-        self._changing = threading.RLock()
-        self._wanted = ServedModels(0, own.name)
+        self._lock = threading.RLock()
+        self._desired_models = ServedModels(0, own.name)
         self._split = TrafficSplit(own.name)
-        self._followed: dict[str, _Followed] = {}
+        self._followed: dict[str, _FollowedModelState] = {}
         self._awaited_until_s: float | None = None
 
     @property
-    def awaits_live(self) -> bool:
+    def is_loading_live(self) -> bool:
         """Whether the main model comes from another job and is still in its initial load, without errors."""
-        with self._changing:
-            live = self._followed.get(self._wanted.live)
+        with self._lock:
+            live = self._followed.get(self._desired_models.live)
             if live is None or live.answers or self._awaited_until_s is None:
                 return False
             is_faulty = live.fault or live.replication is None or live.replication.fault
             return not is_faulty and self._clock.monotonic_s() < self._awaited_until_s
 
-    def turn_to(self, wanted: ServedModels) -> None:
+    def set_desired_models(self, wanted: ServedModels) -> None:
         """Set the desired models without blocking. Each loads in the background and serves once ready."""
-        with self._changing:
-            if (wanted.version, wanted.held) == (self._wanted.version, self._wanted.held):
+        with self._lock:
+            if (wanted.version, wanted.held) == (
+                self._desired_models.version,
+                self._desired_models.held,
+            ):
                 return
             if self._awaited_until_s is None:
                 self._awaited_until_s = self._clock.monotonic_s() + _LIVE_FIRST_S
-            self._wanted = wanted
+            self._desired_models = wanted
             added = {model.name: model.added for model in wanted.followed}
             gone = [
                 self._followed.pop(name)
@@ -87,10 +90,10 @@ class ModelSet:
                 if added.get(name) != model.wanted.added
             ]
             for model in self._followed.values():
-                self._hold(model)
+                self._apply_held_checkpoint(model)
             new = [model for model in wanted.followed if model.name not in self._followed]
-            self._followed.update((model.name, self._follow(model)) for model in new)
-            self._switch()
+            self._followed.update((model.name, self._follow_model(model)) for model in new)
+            self._switch_to_ready_models()
         # Removed models get no new requests, but requests in flight can still read their rows.
         for model in gone:
             if model.replication is not None:
@@ -98,32 +101,36 @@ class ModelSet:
         self._on_change()
 
     def report(self) -> ModelsReport:
-        with self._changing:
-            wanted, live, followed = self._wanted, self._split.live, [*self._followed.values()]
-        answers = self._server.metrics.answers_by_model()
-        statuses = [status_of(self._own, answers.get(self._own.name, 0))]
+        with self._lock:
+            wanted, live, followed = (
+                self._desired_models,
+                self._split.live,
+                [*self._followed.values()],
+            )
+        answers = self._server.metrics.predictions_by_model()
+        statuses = [model_status(self._own, answers.get(self._own.name, 0))]
         for model in followed:
             fault = model.fault or (None if model.replication is None else model.replication.fault)
             fault = model.predictor.replica.describe_fault(fault)
-            status = status_of(model.predictor, answers.get(model.predictor.name, 0))
+            status = model_status(model.predictor, answers.get(model.predictor.name, 0))
             # A model is ready only after its warm-up prediction.
             statuses.append(replace(status, ready=bool(model.answers), fault=fault))
         return ModelsReport(wanted.version, live, tuple(statuses))
 
     def stop(self) -> None:
         """Stop reading updates from other jobs' checkpoint stores. Their models remain readable."""
-        with self._changing:
+        with self._lock:
             followed = [*self._followed.values()]
         for model in followed:
             if model.replication is not None:
                 model.replication.stop()
 
-    def _follow(self, model: FollowedModel) -> _Followed:
-        replica = replica_of(model.specs, self._clock, make_model=model.make_model)
+    def _follow_model(self, model: FollowedModel) -> _FollowedModelState:
+        replica = build_replica(model.specs, self._clock, make_model=model.make_model)
         predictor = Predictor(
             model.features, model.make_model, replica, self._clock, name=model.name
         )
-        followed = _Followed(model, predictor)
+        followed = _FollowedModelState(model, predictor)
         try:
             location = open_location(model.store)
         except PsError as error:
@@ -131,18 +138,18 @@ class ModelSet:
             return followed
         stored = StoredBlocks(location, model=model.specs[0].model, clock=self._clock)
         followed.replication = StoreReplication(replica, stored)
-        replica.when_ready(partial(self._prepare, followed))
-        self._hold(followed)
+        replica.when_ready(partial(self._warm_up_and_serve, followed))
+        self._apply_held_checkpoint(followed)
         followed.replication.start()
         return followed
 
-    def _hold(self, model: _Followed) -> None:
-        held = self._wanted.held
+    def _apply_held_checkpoint(self, model: _FollowedModelState) -> None:
+        held = self._desired_models.held
         if model.replication is not None:
             checkpoint = None if held is None else held.get(model.wanted.name)
-            model.replication.turn_to(publishing=held is None, checkpoint=checkpoint)
+            model.replication.set_publishing(publishing=held is None, checkpoint=checkpoint)
 
-    def _prepare(self, model: _Followed) -> None:
+    def _warm_up_and_serve(self, model: _FollowedModelState) -> None:
         """Warm up a fully loaded model and start serving it. Runs in the model's replication thread."""
         answers = None
         try:
@@ -152,14 +159,14 @@ class ModelSet:
                 "model %s failed its warm-up prediction and will get no requests", model.wanted.name
             )
             model.fault = f"the model cannot predict: {error}"
-        with self._changing:
+        with self._lock:
             model.answers = answers
-            self._switch()
+            self._switch_to_ready_models()
         self._on_change()
 
-    def _switch(self) -> None:
+    def _switch_to_ready_models(self) -> None:
         """Make the server use the desired models that are ready."""
-        wanted = self._wanted
+        wanted = self._desired_models
         ready = [model.answers for model in self._followed.values() if model.answers is not None]
         names = {self._own.name, *(model.name for model in ready)}
         live = wanted.live if wanted.live in names else self._own.name
@@ -172,7 +179,7 @@ class ModelSet:
         self._server.serve(ready, self._split)
 
 
-def status_of(predictor: Predictor, answers: int) -> ModelStatus:
+def model_status(predictor: Predictor, answers: int) -> ModelStatus:
     stats = predictor.replica.stats()
     return ModelStatus(
         name=predictor.name,

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.rpc.addresses import join_host_port
-from trilith.base.rpc.listening import STARTING, HeldPort, PortUnavailableError
+from trilith.base.rpc.listening import STARTING, PortUnavailableError, ReservedPort
 from trilith.base.system import IS_LINUX
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 _MOST_SHARING = 64
 
 
-def shared_within(job: str, config: ServingConfig, held: ExitStack) -> ServingConfig:
+def reserve_ports(job: str, config: ServingConfig, held: ExitStack) -> ServingConfig:
     """Reserve a server's ports for one job, and return the new settings. If one is taken, use free ports.
 
     `job` must be unique on this machine. The reservations last until `held` is closed.
@@ -36,50 +36,50 @@ def shared_within(job: str, config: ServingConfig, held: ExitStack) -> ServingCo
     with ExitStack() as claims:
         try:
             for key, (host, port) in fixed.items():
-                claim(job, key, (host, port), claims)
+                claim_port_for_job(job, key, (host, port), claims)
         except PortUnavailableError as error:
             logger.warning("%s; using a free port instead", error)
-            return config.on_any_ports
+            return config.with_free_ports
         held.enter_context(claims.pop_all())
     return replace(config, shares_port=True)
 
 
-def claim_first(host: str, port: int, claims: ExitStack) -> None:
+def claim_unused_port(host: str, port: int, claims: ExitStack) -> None:
     """Mark an unclaimed port as shared. Raises PortUnavailableError if it is already claimed."""
-    anybody = _name("any", host, port)
+    anybody = _socket_name("any", host, port)
     # If two processes race, only one gets the first number.
-    if _is_held(anybody) or not _take(anybody, 1, claims):
-        raise _taken(host, port)
+    if _is_held(anybody) or not _bind_first_free(anybody, 1, claims):
+        raise _port_taken_error(host, port)
 
 
-def claim(job: str, key: str, address: tuple[str, int], claims: ExitStack) -> None:
+def claim_port_for_job(job: str, key: str, address: tuple[str, int], claims: ExitStack) -> None:
     """Reserve a port so that only processes of `job` can share it, for the same setting `key`.
 
     Raises PortUnavailableError if another job or program has the port.
     """
     host, port = address
-    own = _name("own", job, key, port)
+    own = _socket_name("own", job, key, port)
     if not _is_held(own):
-        claim_first(host, port, claims)
+        claim_unused_port(host, port, claims)
         if address not in STARTING:
-            HeldPort(host, port).release()
-    elif not _take(_name("any", host, port), _MOST_SHARING, claims):
-        raise _taken(host, port)
-    if not _take(own, _MOST_SHARING, claims):
-        raise _taken(host, port)
+            ReservedPort(host, port).release()
+    elif not _bind_first_free(_socket_name("any", host, port), _MOST_SHARING, claims):
+        raise _port_taken_error(host, port)
+    if not _bind_first_free(own, _MOST_SHARING, claims):
+        raise _port_taken_error(host, port)
 
 
-def _taken(host: str, port: int) -> PortUnavailableError:
+def _port_taken_error(host: str, port: int) -> PortUnavailableError:
     return PortUnavailableError(
         f"{join_host_port(host, port)} cannot be listened on: another replica is serving there"
     )
 
 
-def _name(*parts: object) -> str:
+def _socket_name(*parts: object) -> str:
     return f"\0trilith-port/{hashlib.blake2b(repr(parts).encode(), digest_size=12).hexdigest()}"
 
 
-def _take(name: str, numbers: int, claims: ExitStack) -> bool:
+def _bind_first_free(name: str, numbers: int, claims: ExitStack) -> bool:
     """Bind an abstract Unix socket `name/i` for the first free i < `numbers`. Return False if none is free."""
     holder = claims.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
     for number in range(numbers):

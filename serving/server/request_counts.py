@@ -51,11 +51,11 @@ class RequestCounts:
         "serving_dropped_impressions",
         "Impressions that a replica could not write, by reason.",
         by="reason",
-        keys=DROP_REASONS,  # rate() misses the first value of a new series
+        keys=DROP_REASONS,  # format_rate() misses the first value of a new series
     )
 
     @property
-    def responded(self) -> int:
+    def success_count(self) -> int:
         """The number of successful requests."""
         return self.by_code.get(OK, 0)
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     Routed = tuple[ModelHandlers, Request]
 
 
-class _Models(NamedTuple):
+class _RoutingState(NamedTuple):
     """The immutable routing state. It is replaced as a whole, so each request sees a consistent version."""
 
     live: ModelHandlers
@@ -46,7 +46,7 @@ class ModelRouter:
 
     def __init__(self, own: ModelHandlers) -> None:
         self._own = own
-        self._models = _Models(own, {own.name: own}, TrafficSplit(own.name))
+        self._models = _RoutingState(own, {own.name: own}, TrafficSplit(own.name))
         self.never_waits = own.never_waits
 
     def serve(self, others: Iterable[ModelHandlers], split: TrafficSplit) -> None:
@@ -55,7 +55,7 @@ class ModelRouter:
         for model in by_name.values():
             model.register_models(by_name.values())
         self.never_waits = all(model.never_waits for model in by_name.values())
-        self._models = _Models(by_name[split.live], by_name, split)
+        self._models = _RoutingState(by_name[split.live], by_name, split)
 
     def decode(self, body: bytes) -> Routed:
         """Choose the model for a serialized PredictRequest, and return it with the decoded request.
@@ -75,7 +75,7 @@ class ModelRouter:
         found = models.find(request.model)
         if found is None:
             return live, request  # the live model rejects the unknown name
-        return found, _unnamed(request if found is live else found.decode(body))
+        return found, _clear_model_name(request if found is live else found.decode(body))
 
     def explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
         """Explain a prediction with the model that the request names, or else with the live model."""
@@ -116,7 +116,7 @@ class ModelRouter:
         return response
 
 
-def _unnamed(request: Request) -> Request:
+def _clear_model_name(request: Request) -> Request:
     """Clear the request's model name, which routing has already resolved."""
     if isinstance(request, WireRequest):
         return request._replace(model="")

@@ -62,8 +62,8 @@ class PredictServer(ModelServer):
             None if impressions is None else ImpressionLog(impressions, self.metrics, clock=clock)
         )
         self._clock = clock
-        self._own = self._answers_of(predictor)
-        router = self.router = ModelRouter(self._own)
+        self._own_handlers = self._build_handlers(predictor)
+        router = self.router = ModelRouter(self._own_handlers)
         self._server = GrpcServer(
             SERVICE,
             GrpcSettings(
@@ -93,8 +93,8 @@ class PredictServer(ModelServer):
         """The port of the metrics endpoint, or None if it is disabled."""
         return None if self._page is None else self._page.port
 
-    def requests(self) -> RequestCounts:
-        return self.metrics.requests()
+    def request_counts(self) -> RequestCounts:
+        return self.metrics.request_counts()
 
     def start(self) -> None:
         """Start listening. Raises ServerStartError if an address or the certificate is unusable."""
@@ -112,22 +112,22 @@ class PredictServer(ModelServer):
                 self._http.start(config.http_host, config.http_port or 0, shares_port=shares_port)
             except PortUnavailableError as error:
                 raise ServerStartError(f"the HTTP address {error}") from error
-        self._predictor.weights.when_ready(self._open)
+        self._predictor.weights.when_ready(self._on_replica_ready)
 
-    def announce(self) -> None:
-        super().announce()
+    def mark_ready(self) -> None:
+        super().mark_ready()
         if self._http is not None:
-            self._http.announce()
+            self._http.mark_ready()
 
-    def withdraw(self) -> None:
-        super().withdraw()
+    def mark_not_ready(self) -> None:
+        super().mark_not_ready()
         if self._http is not None:
-            self._http.withdraw()
+            self._http.mark_not_ready()
 
-    def get_ready(self) -> None:
+    def warm_up(self) -> None:
         """Warm up before start(), so that even the first request is fast. Raises like prepare()."""
-        self._own.warm_up_model()
-        self._own.open(wait=True)
+        self._own_handlers.warm_up_model()
+        self._own_handlers.start(wait=True)
         self._is_warmed_up = True
 
     def prepare(self, predictor: Predictor) -> ModelHandlers:
@@ -135,9 +135,9 @@ class PredictServer(ModelServer):
 
         Its replica must be ready. Raises the same errors as Predictor.predict().
         """
-        answers = self._answers_of(predictor, self._own.turns)
+        answers = self._build_handlers(predictor, self._own_handlers.turns)
         answers.warm_up_model()
-        answers.open(wait=True)
+        answers.start(wait=True)
         return answers
 
     def serve(self, others: Iterable[ModelHandlers], split: TrafficSplit) -> None:
@@ -147,7 +147,7 @@ class PredictServer(ModelServer):
         """
         others = list(others)
         self.router.serve(others, split)
-        replicas = {model.name: model.replica for model in (self._own, *others)}
+        replicas = {model.name: model.replica for model in (self._own_handlers, *others)}
         self.metrics.live = replicas[split.live]
 
     def stop(self, grace_s: float | None = None) -> bool:
@@ -176,15 +176,15 @@ class PredictServer(ModelServer):
     def _http_server(self) -> HttpServer:
         # Imported lazily, because aiohttp takes 0.1 s to load.
         from trilith.base.rpc.http_server import HttpServer
-        from trilith.serving.server.http_api import predict_over_http
+        from trilith.serving.server.http_api import build_http_service
 
         config, rejected = self.config, self.metrics.observe_rejection
-        services = [predict_over_http(self.router, config, self._server.tokens, rejected)]
+        services = [build_http_service(self.router, config, self._server.tokens, rejected)]
         if config.beside_http is not None:
             services.append(config.beside_http(config))
         return HttpServer(services, SystemClock(), config.tls)
 
-    def _answers_of(self, predictor: Predictor, turns: Turns | None = None) -> ModelHandlers:
+    def _build_handlers(self, predictor: Predictor, turns: Turns | None = None) -> ModelHandlers:
         return ModelHandlers(
             predictor,
             self.metrics,
@@ -198,16 +198,16 @@ class PredictServer(ModelServer):
             random_share=self.config.random_share,
         )
 
-    def _open(self) -> None:
+    def _on_replica_ready(self) -> None:
         """Warm up the model and report SERVING. Called when the replica becomes ready."""
         if self._stopping:
             return
         try:
-            self._own.warm_up_model(once=self._is_warmed_up)
+            self._own_handlers.warm_up_model(once=self._is_warmed_up)
         except (PartAwayError, PartBusyError):
             raise  # a part has just failed; the WeightSource will call this again
         except Exception:
             logger.exception("the model on %s failed to warm up; not serving", self.target)
             return
-        self._own.open()
-        self.announce()
+        self._own_handlers.start()
+        self.mark_ready()

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import grpc
 
 from trilith.base.clock import SystemClock
-from trilith.base.rpc.call_threads import aside
-from trilith.base.rpc.metadata import bearer_token, shortened
-from trilith.base.rpc.tokens import Tokens
+from trilith.base.rpc.call_threads import use_dedicated_threads
+from trilith.base.rpc.metadata import bearer_token, truncate_error
+from trilith.base.rpc.tokens import TokenChecker
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import ServingError
 
@@ -56,7 +56,7 @@ class PredictService:
         except ServingError as error:
             _abort(context, error)
 
-    @aside
+    @use_dedicated_threads
     def Explain(  # noqa: N802  # gRPC calls this name
         self, request: pb.PredictRequest, context: grpc.ServicerContext
     ) -> pb.ExplainResponse:
@@ -92,7 +92,7 @@ class ReceiptsService:
         """Create the service, using the tokens without rate limits. Raises SpecError for a bad token file."""
         self._impressions = impressions
         unlimited = [replace(token, calls_per_s=None) for token in tokens]
-        self._tokens = Tokens(unlimited, SystemClock()) if tokens else None
+        self._tokens = TokenChecker(unlimited, SystemClock()) if tokens else None
 
     def register(self, server: grpc.Server) -> None:
         """Add the service to a server, before it starts."""
@@ -108,13 +108,13 @@ class ReceiptsService:
         self, request: pb.ReportRequest, context: grpc.ServicerContext
     ) -> pb.ReportResponse:
         if self._tokens is not None:
-            rejection = self._tokens.rejection(bearer_token(context.invocation_metadata()))
+            rejection = self._tokens.rejection_reason(bearer_token(context.invocation_metadata()))
             if rejection is not None:
                 context.abort(grpc.StatusCode.UNAUTHENTICATED, rejection.why)
         if self._impressions is not None:
-            self._impressions.take_receipts(request.used, request.unused)
+            self._impressions.apply_receipts(request.used, request.unused)
         return pb.ReportResponse(writes_impressions=self._impressions is not None)
 
 
 def _abort(context: grpc.ServicerContext, error: ServingError) -> NoReturn:
-    context.abort(grpc.StatusCode[error.code], shortened(str(error)))
+    context.abort(grpc.StatusCode[error.code], truncate_error(str(error)))

@@ -13,7 +13,12 @@ import grpc
 
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
-from trilith.base.rpc.listening import STARTING, HeldPort, PortUnavailableError, take_over
+from trilith.base.rpc.listening import (
+    STARTING,
+    PortUnavailableError,
+    ReservedPort,
+    stop_startup_server,
+)
 from trilith.serving.predict_pb2 import DESCRIPTOR
 
 if TYPE_CHECKING:
@@ -26,7 +31,7 @@ _GRACE_S = 0.25
 
 
 @contextmanager
-def starting(servers: Sequence[ServingConfig]) -> Iterator[None]:
+def serve_startup_health(servers: Sequence[ServingConfig]) -> Iterator[None]:
     """Answer health checks on the fixed ports of the servers. Ports that are in use are skipped."""
     try:
         for config in servers:
@@ -36,14 +41,14 @@ def starting(servers: Sequence[ServingConfig]) -> Iterator[None]:
         yield
     finally:
         for address in list(STARTING):
-            take_over(*address)
+            stop_startup_server(*address)
 
 
 def _listen_http(config: ServingConfig) -> None:
     if config.http_port:
         from trilith.base.rpc.http_server import HttpServer
 
-        HeldPort(config.http_host, config.http_port).release()
+        ReservedPort(config.http_host, config.http_port).release()
         server = HttpServer((), SystemClock(), config.tls)
         server.start(config.http_host, config.http_port, shares_port=config.shares_port)
         STARTING[config.http_host, config.http_port] = partial(server.stop, _GRACE_S)
@@ -51,7 +56,7 @@ def _listen_http(config: ServingConfig) -> None:
 
 def _listen_grpc(config: ServingConfig) -> None:
     if config.port:
-        HeldPort(config.host, config.port).release()
+        ReservedPort(config.host, config.port).release()
         limits = config.threads, config.max_concurrent_requests, config.max_message_bytes
         settings = GrpcSettings(
             config.host, config.port, *limits, config.tls, shares_port=config.shares_port

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.client import route_of
+from trilith.ps.client import route_fids
 from trilith.ps.shard.buckets import even_shard_map
 from trilith.serving.errors import (
     BusyError,
@@ -19,7 +19,7 @@ from trilith.serving.errors import (
     ServingError,
 )
 from trilith.serving.replica.weights import ModelWeights
-from trilith.serving.sharded.version_rules import oldest
+from trilith.serving.sharded.version_rules import oldest_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -54,42 +54,48 @@ class OtherParts:
         """
         self.held = held
         self._parts = tuple(parts)
-        self._own = next((at for at, part in enumerate(self._parts) if part is None), None)
-        self._map = even_shard_map(len(self._parts))
+        self._own_part = next((at for at, part in enumerate(self._parts) if part is None), None)
+        self._shard_map = even_shard_map(len(self._parts))
         self._rule = rule
-        self._last: tuple[tuple[ModelVersion, ...], ModelVersion] | None = None
+        self._cached_version: tuple[tuple[ModelVersion, ...], ModelVersion] | None = None
         self._closed = threading.Event()
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
         """Read rows from all model partitions. Raises PartAwayError or PartBusyError if one cannot respond."""
-        routes = {table: route_of(ids, self._map, len(self._parts)) for table, ids in fids.items()}
+        routes = {
+            table: route_fids(ids, self._shard_map, len(self._parts)) for table, ids in fids.items()
+        }
         requested = []
         for part, client in enumerate(self._parts):
             if client is not None:
-                there = {name: route.fids[route.of(part)] for name, route in routes.items()}
+                there = {
+                    name: route.fids[route.shard_slice(part)] for name, route in routes.items()
+                }
                 there = {name: wanted for name, wanted in there.items() if wanted.size}
                 if there:
-                    requested.append((part, client, there, client.begin(there)))
+                    requested.append((part, client, there, client.begin_read(there)))
         nothing = slice(0, 0)
         here = {
-            name: route.fids[nothing if self._own is None else route.of(self._own)]
+            name: route.fids[
+                nothing if self._own_part is None else route.shard_slice(self._own_part)
+            ]
             for name, route in routes.items()
         }
         held = self.held.read(here)
-        self._check(held.version)
+        self._check_version(held.version)
         rows: dict[str, F32] = {}
         unknown = dict(held.unknown)
         for name, route in routes.items():
             found = held.rows[name]
             rows[name] = np.empty((len(route.fids), found.shape[1]), np.float32)
-            if self._own is not None:
-                rows[name][route.order[route.of(self._own)]] = found
+            if self._own_part is not None:
+                rows[name][route.order[route.shard_slice(self._own_part)]] = found
         versions = [held.version]
         for part, client, there, begun in requested:
             try:
-                response = client.finish(begun)
+                response = client.finish_read(begun)
             except PredictError as error:
-                raise _away(client, error) from error
+                raise _part_error(client, error) from error
             versions.append(response.version)
             for name, weights, missing in zip(
                 there, response.weights, response.unknown, strict=True
@@ -101,15 +107,15 @@ class OtherParts:
                         f"table {name!r}"
                     )
                 read = np.frombuffer(weights, "<f4").reshape(-1, into.shape[1])
-                into[route.order[route.of(part)]] = read
+                into[route.order[route.shard_slice(part)]] = read
                 unknown[name] += missing
-        return ModelWeights(rows, held.dense, unknown, self._oldest(tuple(versions)))
+        return ModelWeights(rows, held.dense, unknown, self._oldest_version(tuple(versions)))
 
     def when_ready(self, callback: Callable[[], None]) -> None:
         """Call `callback` once this replica and the servers of all other model partitions are ready."""
-        self.held.when_ready(partial(self._when_reached, callback))
+        self.held.when_ready(partial(self._call_when_reachable, callback))
 
-    def wait_reached(
+    def wait_reachable(
         self,
         stop: threading.Event,
         notify: Callable[[str], None],
@@ -124,7 +130,7 @@ class OtherParts:
         reported, tries = "", 0
         while not stop.is_set():
             try:
-                self.reach()
+                self.check_reachable()
                 then()
             except (PartAwayError, PartBusyError) as error:
                 if str(error) != reported and tries >= silent_tries:
@@ -136,14 +142,14 @@ class OtherParts:
                 return True
         return False
 
-    def reach(self) -> None:
+    def check_reachable(self) -> None:
         """Check that every model partition is reachable. Raises PartAwayError or PartBusyError if one is not."""
         for client in self._parts:
             if client is not None:
                 try:
-                    client.finish(client.begin({}))
+                    client.finish_read(client.begin_read({}))
                 except PredictError as error:
-                    raise _away(client, error) from error
+                    raise _part_error(client, error) from error
 
     def close(self) -> None:
         self._closed.set()
@@ -151,31 +157,31 @@ class OtherParts:
             if client is not None:
                 client.close()
 
-    def _when_reached(self, callback: Callable[[], None]) -> None:
+    def _call_when_reachable(self, callback: Callable[[], None]) -> None:
         arguments = (self._closed, logger.warning, callback, _SILENT_TRIES)
         threading.Thread(
-            target=self.wait_reached, args=arguments, name="parts", daemon=True
+            target=self.wait_reachable, args=arguments, name="parts", daemon=True
         ).start()
 
-    def _check(self, version: ModelVersion) -> None:
+    def _check_version(self, version: ModelVersion) -> None:
         """Raise PartAwayError if this replica's model version is too old to combine with other partitions."""
-        why = self._rule.rejection(version)
+        why = self._rule.rejection_reason(version)
         if why is not None:
             raise PartAwayError(
                 "this server's model version cannot be combined with those of the servers that hold "
                 f"the other parts of the model: {why}"
             )
 
-    def _oldest(self, versions: tuple[ModelVersion, ...]) -> ModelVersion:
+    def _oldest_version(self, versions: tuple[ModelVersion, ...]) -> ModelVersion:
         """Return the oldest version, reusing the same object so that its serialized form stays cached."""
-        last = self._last
+        last = self._cached_version
         if last is not None and last[0] == versions:
             return last[1]
-        found = oldest(versions)
-        self._last = versions, found
+        found = oldest_version(versions)
+        self._cached_version = versions, found
         return found
 
 
-def _away(client: PartClient, error: PredictError) -> ServingError:
+def _part_error(client: PartClient, error: PredictError) -> ServingError:
     kind = PartBusyError if isinstance(error, BusyError) else PartAwayError
     return kind(f"cannot read part {client.part} of the model: {error}")

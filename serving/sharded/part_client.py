@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
     from trilith.base.rpc.tokens import ClientToken
-    from trilith.serving.client.service_client import BegunCall
+    from trilith.serving.client.service_client import InFlightCall
     from trilith.serving.sharded.part import Part
     from trilith.serving.sharded.version_rules import VersionRule
 
@@ -75,29 +75,29 @@ class PartClient(ServiceClient):
             clock=clock,
         )
 
-    def begin(self, fids: Mapping[str, U64]) -> BegunCall:
-        """Start reading the given feature IDs (uint64[n] by table). Call finish() for the result."""
+    def begin_read(self, fids: Mapping[str, U64]) -> InFlightCall:
+        """Start reading the given feature IDs (uint64[n] by table). Call finish_read() for the result."""
         tables = [pb.WantedRows(table=name, fids=ids.tobytes()) for name, ids in fids.items()]
         request = pb.ReadRowsRequest(part=self.part.number, parts=self.part.of, tables=tables)
-        return self._begin("Read", request)
+        return self._start_call("Read", request)
 
-    def finish(self, begun: BegunCall) -> PartRows:
-        """Wait for a read that begin() started, and return its rows. Raises PredictError."""
-        response: pb.ReadRowsResponse = self._finish(begun)
+    def finish_read(self, begun: InFlightCall) -> PartRows:
+        """Wait for a read that begin_read() started, and return its rows. Raises PredictError."""
+        response: pb.ReadRowsResponse = self._finish_call(begun)
         return PartRows(
             [rows.weights for rows in response.tables],
             [rows.unknown for rows in response.tables],
-            self._version(response.version),
+            self._decode_version(response.version),
         )
 
-    def _accepted(self, response: Any, server: Upstream) -> Any:
-        why = self._rule.rejection(self._version(response.version))
+    def _validate_response(self, response: Any, server: Upstream) -> Any:
+        why = self._rule.rejection_reason(self._decode_version(response.version))
         if why is not None:
-            server.bench()
+            server.mark_unavailable()
             raise NoReplicaError(why, server.target)
         return response
 
-    def _version(self, message: pb.HeldVersion) -> ModelVersion:
+    def _decode_version(self, message: pb.HeldVersion) -> ModelVersion:
         """Convert a version message, returning the same object for equal versions."""
         written = message.SerializeToString()
         known = self._versions.get(written)

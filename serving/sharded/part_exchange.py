@@ -62,7 +62,7 @@ class PartExchange:
                 if number == part.number
                 else PartClient(
                     Part(number, part.of),
-                    partial(self._targets, number),
+                    partial(self._part_addresses, number),
                     rule,
                     token=token,
                     tls=access.tls,
@@ -83,19 +83,19 @@ class PartExchange:
         """Start the row server on a free port. Raises ServerStartError."""
         self._server.start()
 
-    def turn_to(self, rows_at: Mapping[int, Sequence[str]], *, publishing: bool) -> None:
+    def set_peers(self, rows_at: Mapping[int, Sequence[str]], *, publishing: bool) -> None:
         """Set the addresses of the replicas that hold each model partition, and whether publishing is on."""
         self._addresses = rows_at
         self._rule.pause(paused=not publishing)
 
-    def withdraw(self) -> None:
+    def mark_not_ready(self) -> None:
         """Keep serving rows, but tell peers to move to other replicas of this model partition."""
-        self._server.withdraw()
+        self._server.mark_not_ready()
 
     def stop(self) -> None:
         """Finish the reads in flight and close all connections."""
         self._server.stop()
         self.weights.close()
 
-    def _targets(self, number: int) -> Sequence[str]:
+    def _part_addresses(self, number: int) -> Sequence[str]:
         return self._addresses.get(number, ())

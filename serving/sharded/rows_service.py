@@ -10,7 +10,7 @@ import grpc
 import numpy as np
 
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
-from trilith.base.rpc.metadata import abort
+from trilith.base.rpc.metadata import abort_call
 from trilith.serving import rows_pb2 as pb
 from trilith.serving import rows_pb2_grpc as pb_grpc
 from trilith.serving.errors import NotReadyError
@@ -37,35 +37,37 @@ class RowsService(pb_grpc.RowsServicer):
     def __init__(self, replica: Replica, part: Part) -> None:
         self._replica = replica
         self._part = part
-        self._last: tuple[ModelVersion | None, pb.HeldVersion] = None, pb.HeldVersion()
+        self._cached_version: tuple[ModelVersion | None, pb.HeldVersion] = None, pb.HeldVersion()
 
     def Read(  # noqa: N802  # gRPC calls this name
         self, request: pb.ReadRowsRequest, context: grpc.ServicerContext
     ) -> pb.ReadRowsResponse:
         if (request.part, request.parts) != (self._part.number, self._part.of):
-            abort(
+            abort_call(
                 context,
                 grpc.StatusCode.FAILED_PRECONDITION,
                 f"this server holds part {self._part}, not {request.part}/{request.parts}; check the "
                 "addresses of the parts",
             )
         try:
-            return self._read(request)
+            return self._read_requested_rows(request)
         except NotReadyError as error:
-            abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
+            abort_call(context, grpc.StatusCode.UNAVAILABLE, str(error))
         except ValueError as error:  # including UnknownTableError
-            abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
+            abort_call(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except Exception:
             incident = uuid.uuid4().hex
             logger.exception("cannot read rows, incident %s", incident)
             why = f"internal error; the server's log has the details under incident {incident}"
-            abort(context, grpc.StatusCode.INTERNAL, why)
+            abort_call(context, grpc.StatusCode.INTERNAL, why)
 
     def warm_up_model(self) -> None:
         """Read a row of each table, so that no request waits for compilation. Needs a ready replica."""
-        self._replica.read({table: np.zeros(1, np.uint64) for table in self._replica.stores})
+        self._replica.read(
+            {table: np.zeros(1, np.uint64) for table in self._replica.store_factories}
+        )
 
-    def _read(self, request: pb.ReadRowsRequest) -> pb.ReadRowsResponse:
+    def _read_requested_rows(self, request: pb.ReadRowsRequest) -> pb.ReadRowsResponse:
         fids: dict[str, U64] = {}
         for wanted in request.tables:
             if wanted.table in fids:
@@ -78,7 +80,7 @@ class RowsService(pb_grpc.RowsServicer):
             fids[wanted.table] = np.frombuffer(wanted.fids, "<u8")
         found = self._replica.read(fids)
         return pb.ReadRowsResponse(
-            version=self._version(found.version),
+            version=self._encode_version(found.version),
             tables=[
                 pb.HeldRows(
                     weights=rows.astype("<f4", copy=False).tobytes(), unknown=found.unknown[table]
@@ -87,9 +89,9 @@ class RowsService(pb_grpc.RowsServicer):
             ],
         )
 
-    def _version(self, version: ModelVersion) -> pb.HeldVersion:
+    def _encode_version(self, version: ModelVersion) -> pb.HeldVersion:
         """Convert a version to its message, caching the latest."""
-        known, message = self._last
+        known, message = self._cached_version
         if known is not version:
             message = pb.HeldVersion(
                 model=version.model,
@@ -103,7 +105,7 @@ class RowsService(pb_grpc.RowsServicer):
                     for shard in version.shards
                 ],
             )
-            self._last = version, message
+            self._cached_version = version, message
         return message
 
 
@@ -133,9 +135,9 @@ class RowsServer(ModelServer):
     def start(self) -> None:
         """Start listening. Raises ServerStartError if the address or the certificate is unusable."""
         super().start()
-        self._replica.when_ready(self._open)
+        self._replica.when_ready(self._on_replica_ready)
 
-    def _open(self) -> None:
+    def _on_replica_ready(self) -> None:
         if not self._stopping:
             self._service.warm_up_model()
-            self.announce()
+            self.mark_ready()

@@ -18,7 +18,7 @@ SPREADING_S = 5.0
 class VersionRule(Protocol):
     """A thread-safe rule that decides whether a model partition's version may be used in a response."""
 
-    def rejection(self, version: ModelVersion) -> str | None:
+    def rejection_reason(self, version: ModelVersion) -> str | None:
         """Return why rows of this version must not be used, or None if they may be."""
         ...
 
@@ -27,16 +27,16 @@ class OneVersion:
     """A rule that requires all partitions of a model to serve the same checkpoint."""
 
     def __init__(self, version: ModelVersion) -> None:
-        self._wanted = version
-        self._marks = _marks(version)
+        self._required_version = version
+        self._marks = _version_keys(version)
 
-    def rejection(self, version: ModelVersion) -> str | None:
-        if version.model != self._wanted.model:
-            return _another_model(version, self._wanted.model)
-        if _marks(version) == self._marks:
+    def rejection_reason(self, version: ModelVersion) -> str | None:
+        if version.model != self._required_version.model:
+            return _wrong_model_message(version, self._required_version.model)
+        if _version_keys(version) == self._marks:
             return None
         return (
-            f"the part serves epoch {_epochs(version)}, but this server serves {_epochs(self._wanted)}; "
+            f"the part serves epoch {_format_epoch_range(version)}, but this server serves {_format_epoch_range(self._required_version)}; "
             "start all parts with the same --epoch or --snapshot"
         )
 
@@ -64,16 +64,16 @@ class SpreadingVersions:
                 self._newest = {}
         self._is_paused = paused
 
-    def rejection(self, version: ModelVersion) -> str | None:
+    def rejection_reason(self, version: ModelVersion) -> str | None:
         if version.model != self._model:
-            return _another_model(version, self._model)
+            return _wrong_model_message(version, self._model)
         if self._is_paused:
             return None
         for shard in version.shards:
             place = len(version.shards), shard.shard
             known = self._newest.get(place)
             if known is None or shard.generation > known[0]:
-                self._record(place, shard.generation)
+                self._record_generation(place, shard.generation)
             elif shard.generation < known[0]:
                 left_behind_s = self._clock.monotonic_s() - known[1]
                 if left_behind_s > self._spreading_s:
@@ -84,14 +84,14 @@ class SpreadingVersions:
                     )
         return None
 
-    def _record(self, place: tuple[int, int], generation: int) -> None:
+    def _record_generation(self, place: tuple[int, int], generation: int) -> None:
         with self._lock:
             known = self._newest.get(place)
             if known is None or generation > known[0]:
                 self._newest[place] = generation, self._clock.monotonic_s()
 
 
-def oldest(versions: Sequence[ModelVersion]) -> ModelVersion:
+def oldest_version(versions: Sequence[ModelVersion]) -> ModelVersion:
     """Return a lower bound of several versions, with the oldest version of each shard.
 
     If the shard counts differ, return the version that is furthest behind.
@@ -102,23 +102,24 @@ def oldest(versions: Sequence[ModelVersion]) -> ModelVersion:
             versions, key=lambda version: min((s.sealed_us for s in version.shards), default=0)
         )
     shards = tuple(
-        min(same, key=_age) for same in zip(*(version.shards for version in versions), strict=True)
+        min(same, key=_version_key)
+        for same in zip(*(version.shards for version in versions), strict=True)
     )
     return first if shards == first.shards else type(first)(first.model, shards)
 
 
-def _age(shard: ShardVersion) -> tuple[int, int]:
+def _version_key(shard: ShardVersion) -> tuple[int, int]:
     return shard.generation, shard.epoch
 
 
-def _marks(version: ModelVersion) -> list[tuple[int, int]]:
-    return [_age(shard) for shard in version.shards]
+def _version_keys(version: ModelVersion) -> list[tuple[int, int]]:
+    return [_version_key(shard) for shard in version.shards]
 
 
-def _epochs(version: ModelVersion) -> str:
+def _format_epoch_range(version: ModelVersion) -> str:
     found = sorted({shard.epoch for shard in version.shards})
     return " to ".join(str(epoch) for epoch in (found[0], found[-1])[: len(found)] or ["0"])
 
 
-def _another_model(version: ModelVersion, wanted: str) -> str:
+def _wrong_model_message(version: ModelVersion, wanted: str) -> str:
     return f"the part serves model {version.model}, not {wanted}; the job files differ in features or model"

@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import trilith
-from trilith.api.model_keys import job_of
+from trilith.api.model_keys import job_from_keys
 from trilith.job.errors import JobFileError
 from trilith.job.planner import configure
 from trilith.model.bandit.regression import HEAD_PRIORS, WEIGHT_PRIORS
@@ -159,7 +159,9 @@ def test_priors_pushed_out_of_bounds_by_concurrent_workers_are_clamped():
     predictor = (
         trilith.Model(label="click", bandit=BANDIT).fit(visits(100))._fitted.engine.predictor
     )
-    batch = predictor.batch_of(Query(pa.record_batch(visits(5)), pa.record_batch({"no": [0]}), 0))
+    batch = predictor.build_batch(
+        Query(pa.record_batch(visits(5)), pa.record_batch({"no": [0]}), 0)
+    )
     inputs, _ = predictor.inputs(batch, LookupBuilder(predictor.spec.tables))
     logits = []
     for logarithm in 5, 30:
@@ -174,9 +176,11 @@ def test_crosses_and_heads_inherit_expiry_and_admission(tmp_path):
         {"name": "item", "kind": "categorical", "ttl": "2h", "admission": {"after": 5}},
     ]
     keys = job_keys(features=features, event_time={"records_per_s": 1})
-    plan = configure(job_of(keys, tmp_path))
+    plan = configure(job_from_keys(keys, tmp_path))
     slots = {policy.slot: policy for table in plan.shards[0].tables for policy in table.slots}
-    user, item, head, cross = (slots[feature.slot] for feature in plan.examples.features.with_fids)
+    user, item, head, cross = (
+        slots[feature.slot] for feature in plan.examples.features.fid_features
+    )
     assert len(slots) == 4
     assert (head.ttl_s, head.admission) == (7_200, item.admission)
     assert (cross.ttl_s, cross.admission) == (3_600, user.admission)
@@ -197,7 +201,7 @@ def test_crosses_and_heads_inherit_expiry_and_admission(tmp_path):
 )
 def test_inapplicable_settings_are_rejected(keys, message, tmp_path):
     with pytest.raises(JobFileError, match=message):
-        job_of(job_keys(**keys), tmp_path)
+        job_from_keys(job_keys(**keys), tmp_path)
 
 
 def test_the_first_batch_does_not_dominate_the_progressive_loss():

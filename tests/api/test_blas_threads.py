@@ -14,7 +14,7 @@ MODELS = {
 }
 
 
-def threads():
+def blas_thread_count():
     """Return the thread count of numpy's BLAS. Other packages, such as Faiss, bring their own."""
     [own] = (pool for pool in threadpool_info() if "/numpy" in pool["filepath"])
     return own["num_threads"]
@@ -42,9 +42,9 @@ def test_thread_limit_holds_until_the_last_overlapping_context_exits():
     first.__enter__()
     second.__enter__()
     first.__exit__(None, None, None)
-    during = threads()
+    during = blas_thread_count()
     second.__exit__(None, None, None)
-    assert (during, threads()) == (1, 2)
+    assert (during, blas_thread_count()) == (1, 2)
 
 
 @pytest.mark.system
@@ -52,8 +52,8 @@ def test_thread_limit_holds_until_the_last_overlapping_context_exits():
 def test_only_a_recommender_serves_on_one_thread(kind, expected):
     with job_of(kind).serve(EVENTS) as loop:
         loop.wait_for(len(EVENTS))
-        assert threads() == expected
-    assert threads() == 2
+        assert blas_thread_count() == expected
+    assert blas_thread_count() == 2
 
 
 @pytest.mark.system
@@ -62,9 +62,9 @@ def test_only_a_recommender_trains_on_one_thread(kind, expected, monkeypatch):
     seen, learner = set(), LearnerFactory.make_learner
 
     def observed(*arguments, **options):
-        seen.add(threads())
+        seen.add(blas_thread_count())
         return learner(*arguments, **options)
 
     monkeypatch.setattr(LearnerFactory, "make_learner", observed)
     job_of(kind).train(EVENTS)
-    assert (seen, threads()) == ({expected}, 2)
+    assert (seen, blas_thread_count()) == ({expected}, 2)

@@ -13,7 +13,7 @@ import yaml
 from typer.testing import CliRunner
 
 import trilith
-from tests.e2e.shop import stored
+from tests.e2e.shop import open_job_store
 from trilith import EpsilonGreedy, Explore, Thompson, Ucb
 from trilith.base.clock import SystemClock
 from trilith.cli.app import app
@@ -46,7 +46,7 @@ def log():
     return ids | {"age": rng.random(400), "click": 1 * (rng.random(400) < ids["item"] / 20)}
 
 
-def new(kind="fm", **keys):
+def new_model(kind="fm", **keys):
     return trilith.Model(kind, features=FEATURES, **{"label": "click", "serve": SERVE} | keys)
 
 
@@ -62,7 +62,7 @@ def served(model, folder):
     sink = ImpressionSink(config.impressions, lambda batch: rows.extend(batch.to_pylist()))
     clock = SystemClock()
     with (
-        PredictServer(stored(file).predictor(clock), clock, config, sink) as server,
+        PredictServer(open_job_store(file).predictor(clock), clock, config, sink) as server,
         PredictClient(server.target, timeout_s=60.0) as client,
     ):
         yield server, client, rows
@@ -78,12 +78,12 @@ def assert_same(slate, other):
     "keys", [{}, {"kind": "logistic", "tables": {"default": {"optimizer": {"kind": "ftrl"}}}}]
 )
 def test_a_model_its_copies_and_its_server_choose_the_same_slates(keys, tmp_path, monkeypatch):
-    model = new(**keys).fit(log())
+    model = new_model(**keys).fit(log())
     model.choose(CONTEXT, ITEMS)
     model.learn_one(CONTEXT | {"item": 3, "position": 0}, 1)
     requests = [*enumerate([None, Explore(Thompson()), Explore(Ucb())] * 5)]
     with monkeypatch.context() as patch:
-        patch.setattr(FastPathReader, "features", lambda *_: None)
+        patch.setattr(FastPathReader, "extract_features", lambda *_: None)
         expected = [model.choose(CONTEXT, ITEMS, 3, *request) for request in requests]
     with served(model, tmp_path) as (_, client, rows):
         client.predict(CONTEXT, ITEMS, request_id="plain")
@@ -105,7 +105,7 @@ def test_a_model_its_copies_and_its_server_choose_the_same_slates(keys, tmp_path
 
 
 def test_every_client_can_request_slates_and_explore_recommendations(tmp_path):
-    model = new().fit(log())
+    model = new_model().fit(log())
     expected = model.recommend(CONTEXT, 3, explore=Explore(), request_id="r", exclude=[9])
     with served(model, tmp_path) as (server, client, rows):
 
@@ -149,7 +149,7 @@ def test_every_client_can_request_slates_and_explore_recommendations(tmp_path):
 )
 def test_model_without_uncertainty_chooses_greedily(label):
     data = log()
-    model = new("deepfm", label=label, serve={}).fit(
+    model = new_model("deepfm", label=label, serve={}).fit(
         data | {"stars": data["item"], "buy": 1 - data["click"]}
     )
     scores = model.predict([CONTEXT | item for item in ITEMS]).reshape(12, -1)[:, 0]
@@ -162,10 +162,10 @@ def test_model_without_uncertainty_chooses_greedily(label):
 
 
 def test_a_model_with_its_own_uncertainty_explores_by_default(monkeypatch):
-    model = new(serve={"recommend": {"item": "item"}}).fit(log())
+    model = new_model(serve={"recommend": {"item": "item"}}).fit(log())
     assert pickle.loads(pickle.dumps(model)).recommend(CONTEXT).slate is None  # noqa: S301
     own = np.array([0.0] * 9 + [50.0])
-    monkeypatch.setattr(predictor, "own_estimator", lambda _: lambda: (own + 1, own))
+    monkeypatch.setattr(predictor, "core_estimator", lambda _: lambda: (own + 1, own))
     assert model.choose(CONTEXT, ITEMS[9::-1], request_id="r").candidates.tolist() == [9]
     assert model.recommend(CONTEXT, 2, request_id="r").deviations.tolist() == [51, 1]
     assert model.similar(3, context=CONTEXT).slate is None
@@ -175,13 +175,13 @@ def test_untrained_model_chooses_without_freezing_its_features():
     model, other = (trilith.Model(label="click", serve={"uncertainty": True}) for _ in range(2))
     assert len({tuple(model.choose({"age": 1}, ITEMS, 4).candidates) for _ in range(9)}) > 1
     assert model.partial_fit(log()).digest() == other.fit(log()).digest()
-    model, columns = new(), {"item": np.arange(12), "title": ["unused"] * 12}
+    model, columns = new_model(), {"item": np.arange(12), "title": ["unused"] * 12}
     for table in (columns, pa.table(columns)):
         assert_same(model.choose(CONTEXT, table, 20, "r"), model.choose(CONTEXT, ITEMS, 12, "r"))
 
 
 def test_invalid_requests_for_slates_are_rejected():
-    model, recommender = new(), trilith.Model("recommender").fit(log())
+    model, recommender = new_model(), trilith.Model("recommender").fit(log())
     for message, call in {
         "explore.places is 2": lambda: model.choose(CONTEXT, ITEMS, 3, explore=Explore(places=2)),
         "places is 0": lambda: model.choose(CONTEXT, ITEMS, 0),

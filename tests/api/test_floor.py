@@ -8,9 +8,9 @@ import pytest
 
 import trilith
 from trilith.model.stages.floor import FLOOR
-from trilith.ps.optimizers.kernels.floor import PREDICTION, SLOPE, run_floor
+from trilith.ps.optimizers.kernels.floor import PREDICTION, SLOPE, train_floor
 from trilith.worker.metrics.heads import metrics_by_label
-from trilith.worker.metrics.verdict import judge
+from trilith.worker.metrics.verdict import judge_vs_base_rate
 
 pytestmark = pytest.mark.system
 
@@ -43,7 +43,7 @@ def regret(model):
 def run(predictions, labels, weights=1, joined=0):
     state = np.array([1, 0.5, 1, 1, 0], np.float32)
     samples = np.array(np.broadcast_arrays(predictions, labels, weights, joined), np.float32)
-    run_floor(state, samples)
+    train_floor(state, samples)
     return samples[PREDICTION], state
 
 
@@ -99,8 +99,8 @@ def test_loss_on_noise_is_bounded_and_the_verdict_reports_the_floor(kind, train,
     on = fitted(table(), kind, train=train, **keys)
     off = fitted(table(), kind, train={**train, "floor": False}, **keys)
     assert regret(on) < 8 < 20 < regret(off)
-    assert "train.floor shrank" in judge(metrics_of(on)).text
-    assert not judge(metrics_of(on)).good
+    assert "train.floor shrank" in judge_vs_base_rate(metrics_of(on)).text
+    assert not judge_vs_base_rate(metrics_of(on)).good
     shrunk, own = on.predict(table(100)), off.predict(table(100))
     assert 0 < shrunk.std() < own.std() / 3
     assert (np.diff(shrunk[np.argsort(own)]) >= 0).all()

@@ -94,7 +94,7 @@ def test_ids_in_the_timestamp_range_are_kept():
     assert "author" in kinds(model_of(features=None).fit(LOG | {"author": BEGIN_S + ITEM}))
 
 
-def learned(records, features=None):
+def train_on_records(records, features=None):
     model = model_of(features=features)
     for record in records:
         model.learn_one(record)
@@ -105,12 +105,12 @@ def learned(records, features=None):
 def test_first_record_does_not_freeze_the_features(price):
     first = {"user": 1, "item": "a", "ts": BEGIN_S, "click": 0} | price
     records = [first, first, *pa.table(LOG)[:50].to_pylist()]
-    assert learned(records).digest() == learned(records, USUAL).digest()
+    assert train_on_records(records).digest() == train_on_records(records, USUAL).digest()
 
 
 def test_data_that_contradicts_frozen_features_is_reported_once():
     record = {"user": 1, "x": 2, "ts": BEGIN_S, "click": 0}
-    model = learned([record] * 1_000)
+    model = train_on_records([record] * 1_000)
     with warns("x has fractions"):
         model.partial_fit([record | {"x": 2.5}])
     with warns("ignored, such as 'z'"):

@@ -14,8 +14,8 @@ from tests.e2e.jobs import write_job
 from trilith.cli.app import app
 from trilith.job import load_job
 from trilith.job.model_spec import TrainedModel
-from trilith.job.planner import configure, resolve
-from trilith.ps.store.description import describe
+from trilith.job.planner import configure, resolve_plan
+from trilith.ps.store.description import describe_model
 from trilith.tools.init.draft import draft_job
 from trilith.tools.init.drafter import Options
 
@@ -151,11 +151,11 @@ def test_invalid_cells_leave_amounts_numeric_as_in_init(cell, every, skipped, tm
 def test_closed_loop_accepts_label_0_after_training_on_minus_one(tmp_path):
     pyarrow.csv.write_csv(pa.table(log(-1, 1)), tmp_path / "a.csv")
     keys = {"label": {"column": "click"}, "features": [{"name": "item", "kind": "categorical"}]}
-    first = resolve(
+    first = resolve_plan(
         load_job(write_job(tmp_path, source={"format": "csv", "path": "a.csv"}, **keys))
     )
     job = load_job(write_job(tmp_path, join={"labels": {"click": {"window": "1s"}}}, **keys))
-    loop = configure(job).fitted(TrainedModel(describe(first.shards)))
+    loop = configure(job).with_stored_model(TrainedModel(describe_model(first.shards)))
     records, times = pa.record_batch({"item": [1], "click": [0]}), np.zeros(1, np.int64)
     assert [len(plan.examples.assemble(records, times).bad_rows) for plan in (first, loop)] == [
         1,

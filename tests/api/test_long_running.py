@@ -128,7 +128,7 @@ def test_offsets_do_not_grow_with_the_number_of_calls(monkeypatch):
     assert (model.metrics["examples"], model.metrics["auc"]) == (1_200, auc)
     inner = model._fitted.engine
     assert sorted(inner.shards[0].positions().values()) == [40, 40, 320, 800]
-    assert len(inner.tables.positions_of(inner.shards[0])) == 9
+    assert len(inner.tables.checkpoint_positions(inner.shards[0])) == 9
     assert not inner.ledger.positions
 
 

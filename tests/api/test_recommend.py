@@ -13,11 +13,11 @@ from typer.testing import CliRunner
 import trilith
 from tests.conditions import until
 from tests.e2e.serving import serving
-from tests.e2e.shop import stored
+from tests.e2e.shop import open_job_store
 from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.schema.document import read_document
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings
@@ -69,7 +69,7 @@ def servers(model, tmp_path_factory):
     served = model.settings.get("serve", {}) | {"listen": "127.0.0.1:0", "http": "127.0.0.1:0"}
     keys = read_document(folder / "job.yaml", {}).root
     (folder / "http.yaml").write_text(json.dumps({**keys, "serve": served, "admin": None}))
-    with serving(resolve(load_job(folder / "http.yaml"))) as run:
+    with serving(resolve_plan(load_job(folder / "http.yaml"))) as run:
         with trilith.Client(run.addresses, timeout_s=60.0) as client:
             until(lambda: client.recommend().among == ITEMS, "all items are known")
         yield run.addresses[0], run.fleet.replica_processes[0].http_url
@@ -84,7 +84,7 @@ def post(url, body):
             return json.load(error)
 
 
-def left_out(found):
+def missing_items(found):
     return set(range(ITEMS)) - set(map(int, found.items))
 
 
@@ -93,7 +93,7 @@ def test_session_personalizes_results_for_an_anonymous_visitor(model, session):
     found = model.recommend(session=session, k=4)
     assert {int(item) % 2 for item in found.items} == {session[0] % 2}
     assert set(found.reasons) <= {f"after {item}" for item in session}
-    assert left_out(model.recommend(session=range(7), k=ITEMS)) == set(range(7))
+    assert missing_items(model.recommend(session=range(7), k=ITEMS)) == set(range(7))
 
 
 def test_an_unknown_user_or_item_gets_popular_items(model):
@@ -102,18 +102,25 @@ def test_an_unknown_user_or_item_gets_popular_items(model):
 
 
 def test_a_guests_history_is_merged_at_login(model):
-    assert left_out(model.recommend("ada", ITEMS)) == {3, 7}
-    assert left_out(model.recommend(k=ITEMS, guest="anon")) == {1, 5, 9}
-    assert left_out(model.recommend("ada", ITEMS, guest="anon", session=[0])) == {0, 1, 3, 5, 7, 9}
+    assert missing_items(model.recommend("ada", ITEMS)) == {3, 7}
+    assert missing_items(model.recommend(k=ITEMS, guest="anon")) == {1, 5, 9}
+    assert missing_items(model.recommend("ada", ITEMS, guest="anon", session=[0])) == {
+        0,
+        1,
+        3,
+        5,
+        7,
+        9,
+    }
     assert model.recommend("ada", guest="ada").items == model.recommend("ada").items
-    assert not left_out(model.recommend("ada", ITEMS, guest="anon", include_had=True))
+    assert not missing_items(model.recommend("ada", ITEMS, guest="anon", include_had=True))
 
 
 def test_repeated_guest_events_do_not_bring_back_earlier_items(model):
     own = pickle.loads(pickle.dumps(model))  # noqa: S301
     event = {"user": "anon", "item": 9, "click": 1}
     own.partial_fit([{**event, "ts": BEGIN_S + 12_100 + at} for at in range(3)])
-    assert left_out(own.recommend("ada", ITEMS, guest="anon")) == {1, 3, 5, 7, 9}
+    assert missing_items(own.recommend("ada", ITEMS, guest="anon")) == {1, 3, 5, 7, 9}
 
 
 def test_histories_are_merged_in_time_order_and_can_be_passed_by_name():
@@ -126,7 +133,7 @@ def test_histories_are_merged_in_time_order_and_can_be_passed_by_name():
     ):
         assert given.items == merged.items
         np.testing.assert_allclose(given.probabilities, merged.probabilities, atol=1e-6)
-    assert left_out(model.recommend({"read": [9, 7, 5, 0]}, ITEMS)) == {9, 7, 5, 0}
+    assert missing_items(model.recommend({"read": [9, 7, 5, 0]}, ITEMS)) == {9, 7, 5, 0}
 
 
 def test_similar_items_belong_to_the_same_taste_group(model):
@@ -239,7 +246,7 @@ def test_invalid_calls_raise_errors_that_suggest_a_fix():
 
 def stored_predictor(kind, folder, history=READ):
     trained(kind, history).save(folder)
-    predictor = stored(folder / "job.yaml").predictor(SystemClock())
+    predictor = open_job_store(folder / "job.yaml").predictor(SystemClock())
     predictor.name = kind
     return predictor
 

@@ -27,7 +27,7 @@ def trips(rows, seed=0):
     }, truth
 
 
-def curved(rows, seed=0):
+def nonlinear_table(rows, seed=0):
     """Return a table with a peak in one number and a product of two, and the noise-free labels."""
     random = np.random.default_rng(seed)
     a, b, c = random.uniform(-1, 1, (3, rows))
@@ -48,15 +48,15 @@ def r_squared(truth, found):
 
 @pytest.mark.parametrize("loss", LOSSES)
 def test_default_regression_learns_a_peak_and_a_product(loss):
-    test, truth = curved(1_000, 1)
-    model = trilith.Model(label="y", loss=loss).fit(curved(5_000)[0])
+    test, truth = nonlinear_table(1_000, 1)
+    model = trilith.Model(label="y", loss=loss).fit(nonlinear_table(5_000)[0])
     assert r_squared(truth, model.predict(test)) > 0.93
 
 
 @pytest.mark.parametrize("keys", [{"shards": 2}, {"grain": "batch"}])
 def test_default_regression_learns_curves_in_every_training_mode(keys):
-    test, truth = curved(1_000, 1)
-    model = trilith.Model(label="y", loss="squared", **keys).fit(curved(8_000)[0])
+    test, truth = nonlinear_table(1_000, 1)
+    model = trilith.Model(label="y", loss="squared", **keys).fit(nonlinear_table(8_000)[0])
     assert r_squared(truth, model.predict(test)) > 0.9
 
 
@@ -73,7 +73,7 @@ def test_pair_counts_barely_hurt_on_a_small_linear_table(passes):
 
 
 def test_delayed_labels_are_counted_when_they_arrive_at_any_offset():
-    table, (test, truth) = curved(6_000)[0], curved(1_000, 1)
+    table, (test, truth) = nonlinear_table(6_000)[0], nonlinear_table(1_000, 1)
     table["t"] = 1_700_000_000 + np.arange(6_000)
     label = {"column": "y", "loss": "squared", "delay": "10m"}
     found = [
@@ -86,14 +86,14 @@ def test_delayed_labels_are_counted_when_they_arrive_at_any_offset():
 
 
 def test_warm_start_keeps_the_curves_of_the_earlier_model(tmp_path):
-    test, truth = curved(500, 1)
-    trilith.Model(label="y", loss="squared").fit(curved(3_000)[0]).save(tmp_path / "model")
+    test, truth = nonlinear_table(500, 1)
+    trilith.Model(label="y", loss="squared").fit(nonlinear_table(3_000)[0]).save(tmp_path / "model")
     model = trilith.Model(label="y", loss="squared", init_from={"store": tmp_path / "model/store"})
-    assert r_squared(truth, model.fit(curved(20, 2)[0]).predict(test)) > 0.93
+    assert r_squared(truth, model.fit(nonlinear_table(20, 2)[0]).predict(test)) > 0.93
 
 
 def test_saved_regression_predicts_and_resumes_training_identically(tmp_path):
-    table, test = curved(3_000)[0], curved(200, 1)[0]
+    table, test = nonlinear_table(3_000)[0], nonlinear_table(200, 1)[0]
     model = trilith.Model(label="y", loss="squared").fit(table)
     model.save(tmp_path / "model")
     copies = trilith.load(tmp_path / "model"), pickle.loads(pickle.dumps(model))  # noqa: S301
@@ -192,9 +192,11 @@ def test_outlier_is_reported_and_a_long_tail_is_not(caplog):
 
 @pytest.mark.parametrize("loss", ["squared", "poisson"])
 def test_single_records_train_the_same_regression_as_batches_of_one(loss):
-    table, test = curved(130)[0], curved(50, 1)[0]
+    table, test = nonlinear_table(130)[0], nonlinear_table(50, 1)[0]
     table["y"][[40, 80]] = 1e6, 60
-    fast, general = (trilith.Model(label="y", loss=loss).fit(curved(200, 2)[0]) for _ in range(2))
+    fast, general = (
+        trilith.Model(label="y", loss=loss).fit(nonlinear_table(200, 2)[0]) for _ in range(2)
+    )
     for record in records(table):
         fast.learn_one(record)
         general.partial_fit([record])
@@ -240,9 +242,9 @@ def test_extra_passes_do_not_make_an_outlier_common():
 
 
 def test_held_out_outlier_does_not_decide_early_stopping(monkeypatch):
-    table, losses, loss_of = trips(1_000)[0], [], LearnerFactory.loss_of
+    table, losses, loss_of = trips(1_000)[0], [], LearnerFactory.compute_loss
     monkeypatch.setattr(
-        LearnerFactory, "loss_of", lambda *given: losses.append(loss_of(*given)) or losses[-1]
+        LearnerFactory, "compute_loss", lambda *given: losses.append(loss_of(*given)) or losses[-1]
     )
     table["y"][-5] = 1e9
     trilith.Model(label="y", loss="squared", passes=3).fit(table, shuffle=False)

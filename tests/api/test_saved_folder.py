@@ -143,7 +143,7 @@ def test_user_added_keys_are_kept_without_expanding_variables(model, tmp_path, m
         job = load_job(tmp_path / name / "job.yaml", {"SHOP_THREADS": "5"})
         found = job.settings
         assert (found.model.kind, found.serve.threads, found.source.follow) == (kind, 5, True)
-        assert job.document.path(found.serve.tokens[0].file) == tmp_path / "a/shop.token"
+        assert job.document.resolve_path(found.serve.tokens[0].file) == tmp_path / "a/shop.token"
 
 
 def test_settings_of_a_replaced_model_are_discarded(model, tmp_path):

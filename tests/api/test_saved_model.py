@@ -13,11 +13,11 @@ from tests.api.clicks import IDS, SETTINGS, clicks, model_of
 from trilith.api import job as job_module
 from trilith.api import loop as loop_module
 from trilith.base.clock import SystemClock
-from trilith.base.jit.compilation import announce
-from trilith.base.units import Routine
+from trilith.base.jit.compilation import notify_compile_started
+from trilith.base.units import RoutineMessage
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 pytestmark = [pytest.mark.system, pytest.mark.quick]
 
@@ -31,7 +31,7 @@ KEYS = {
 
 
 def digest_of_job(file):
-    with LocalRun(resolve(load_job(file)), clock=SystemClock(), serve=False) as run:
+    with LocalRun(resolve_plan(load_job(file)), clock=SystemClock(), serve=False) as run:
         run.run()
         return run.digest()
 
@@ -136,10 +136,10 @@ def test_a_job_warns_if_it_gets_no_events():
 
 def test_saved_model_runs_as_a_job_without_warnings(tmp_path):
     model_of().fit(clicks(500)).save(tmp_path)
-    notes, plan = [], resolve(load_job(tmp_path / "job.yaml"))
+    notes, plan = [], resolve_plan(load_job(tmp_path / "job.yaml"))
     with LocalRun(plan, clock=SystemClock(), serve=False, notify=notes.append) as run:
         run.run()
-    assert [note for note in notes if not isinstance(note, Routine)] == []
+    assert [note for note in notes if not isinstance(note, RoutineMessage)] == []
 
 
 @pytest.mark.parametrize("name", ["${HOME}", "a ${B:-c}", "C{1..3}", "1e3", "089", "null"])
@@ -158,7 +158,11 @@ def test_a_column_name_is_taken_literally(name, tmp_path):
 def test_job_reports_compilation_once(module, call, monkeypatch, capsys):
     job = trilith.Job({**KEYS, "serve": {"listen": "127.0.0.1:0"}})
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    monkeypatch.setattr(module, "warm_up", lambda *_, **__: [announce("a"), announce("b")])
+    monkeypatch.setattr(
+        module,
+        "warm_up",
+        lambda *_, **__: [notify_compile_started("a"), notify_compile_started("b")],
+    )
     if call == "train":
         job.train(clicks(100))
     else:

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 import trilith
 from tests.api.clicks import BEGIN_S, IDS, SETTINGS, clicks, model_of
 from trilith.api.inline.plain_records import PlainRecords
-from trilith.ingest.events_service.python_records import values_column
+from trilith.ingest.events_service.python_records import values_to_column
 from trilith.model.columns.missing import USUAL
-from trilith.model.columns.times import plain_time_us, times_of
-from trilith.model.columns.values import identifiers
-from trilith.model.fids import column_fids, identity_of
+from trilith.model.columns.times import parse_times, scalar_time_us
+from trilith.model.columns.values import to_identifiers
+from trilith.model.fids import column_fids, value_identity
 
 pytestmark = [pytest.mark.system, pytest.mark.quick]
 
@@ -42,9 +42,9 @@ def predict_then_learn(model, records, label="click"):
 @settings(max_examples=1_800)
 @given(any_id)
 def test_python_value_gets_the_same_feature_id_as_in_a_column(value):
-    expected = int(column_fids(np.uint64(0), identifiers(values_column("id", [value]))[0])[0])
-    assert identity_of(value) in (expected, None)
-    assert identity_of(value) is not None or not value.isprintable()
+    expected = int(column_fids(np.uint64(0), to_identifiers(values_to_column("id", [value]))[0])[0])
+    assert value_identity(value) in (expected, None)
+    assert value_identity(value) is not None or not value.isprintable()
 
 
 @settings(max_examples=1_200)
@@ -55,8 +55,8 @@ def test_python_value_gets_the_same_feature_id_as_in_a_column(value):
     st.sampled_from(["auto", "s", "ms", "us"]),
 )
 def test_python_value_gets_the_same_event_time_as_in_a_column(value, unit):
-    assert plain_time_us(value, unit) in (None, int(times_of(pa.array([value]), unit)[0]))
-    assert plain_time_us(BEGIN_S, "auto") == BEGIN_S * 10**6
+    assert scalar_time_us(value, unit) in (None, int(parse_times(pa.array([value]), unit)[0]))
+    assert scalar_time_us(BEGIN_S, "auto") == BEGIN_S * 10**6
 
 
 @pytest.mark.parametrize(
@@ -78,8 +78,8 @@ def test_fast_path_trains_the_same_model_as_the_general_path(keys, monkeypatch):
         records[3 * at + 1] |= {"user": odd, "item": None if at % 2 else 1.5}
     fast = model_of(**keys)
     predicted = predict_then_learn(fast, records, label)
-    assert fast._fitted.single._plain is not None
-    monkeypatch.setattr(PlainRecords, "of", lambda *_: None)
+    assert fast._fitted.single_records._plain is not None
+    monkeypatch.setattr(PlainRecords, "from_engine", lambda *_: None)
     general = model_of(**keys)
     np.testing.assert_allclose(predicted, predict_then_learn(general, records, label), rtol=2e-5)
     assert fast.digest() == general.digest()
@@ -99,8 +99,8 @@ def test_the_fast_path_evicts_the_same_pair_counts_if_event_times_are_equal(monk
         return model
 
     fast = trained()
-    assert fast._fitted.single._plain is not None
-    monkeypatch.setattr(PlainRecords, "of", lambda *_: None)
+    assert fast._fitted.single_records._plain is not None
+    monkeypatch.setattr(PlainRecords, "from_engine", lambda *_: None)
     assert fast.digest() == trained().digest()
 
 

@@ -75,7 +75,7 @@ def test_unit_weights_have_no_effect_and_outlier_weights_have_little(shards):
     assert np.mean((found - Y) ** 2) < min(1.02 * np.mean((plain - Y) ** 2), Y.var())
 
 
-def line(x, y, **keys):
+def fit_regression(x, y, **keys):
     table = pa.table({"x": x, "y": y})
     return trilith.Model(label="y", loss="squared", **keys).fit(table), table
 
@@ -83,23 +83,23 @@ def line(x, y, **keys):
 @pytest.mark.parametrize("keys", [{}, {"shards": 2}, {"grain": "batch"}], ids=str)
 @pytest.mark.parametrize("x", [X, -X, X * 1e9, X + 1e6], ids=["plain", "minus", "large", "offset"])
 def test_a_regression_fits_a_straight_line(x, keys):
-    model, table = line(x, 3 * X, **keys)
+    model, table = fit_regression(x, 3 * X, **keys)
     np.testing.assert_allclose(model.predict(table), 3 * X, atol=10)
 
 
 def test_a_regression_extrapolates():
-    assert line(X, 3 * X)[0].predict_one({"x": 200.0}) == pytest.approx(600, rel=0.03)
+    assert fit_regression(X, 3 * X)[0].predict_one({"x": 200.0}) == pytest.approx(600, rel=0.03)
 
 
 def test_a_sentinel_does_not_hide_the_other_values():
-    model, _ = line(np.where(USER == 0, 999_999, X), 3 * X)
+    model, _ = fit_regression(np.where(USER == 0, 999_999, X), 3 * X)
     assert model.predict_one({"x": 90.0}) - model.predict_one({"x": 10.0}) > 150
 
 
 def test_regression_trained_on_normal_scores_keeps_them_when_loaded(monkeypatch, tmp_path):
     with monkeypatch.context() as patch:
         patch.setattr(resolve_examples, "replace", lambda feature, **_: feature)
-        model, table = line(X, 3 * X, kind="fm")
+        model, table = fit_regression(X, 3 * X, kind="fm")
         model.save(tmp_path / "model")
     assert abs(model.predict(table) - 3 * X).max() > 30
     found = trilith.load(tmp_path / "model").predict(table)
@@ -108,7 +108,7 @@ def test_regression_trained_on_normal_scores_keeps_them_when_loaded(monkeypatch,
 
 def diverge(monkeypatch, where):
     """Make every batch end with NaNs in the rows or in a dense variable."""
-    learn = Shard.learn_examples
+    learn = Shard.train_examples
 
     def diverging(shard, examples):
         found, table = learn(shard, examples), shard.table(examples.table)
@@ -121,7 +121,7 @@ def diverge(monkeypatch, where):
             table.upsert(rows.fids, rows.weights * np.nan, rows.state, rows.last_seen_s)
         return found
 
-    monkeypatch.setattr(Shard, "learn_examples", diverging)
+    monkeypatch.setattr(Shard, "train_examples", diverging)
 
 
 @pytest.mark.parametrize("where", ["rows", "dense"])

@@ -11,7 +11,7 @@ from trilith import Model
 pytestmark = pytest.mark.system
 
 
-def lines_run(function, *arguments):
+def count_executed_lines(function, *arguments):
     """Count the lines of Python that a call executes in this thread, including each turn of a loop."""
     count, earlier = 0, sys.gettrace()
 
@@ -33,7 +33,7 @@ def work(width):
     model = Model(label="y", features=dict.fromkeys(columns, "categorical"))
     table = pa.table(columns | {"y": np.arange(8) % 2})
     calls = (model.fit, table), (model.predict, columns), (model.predict, table)
-    return np.array([lines_run(*call) for call in calls])
+    return np.array([count_executed_lines(*call) for call in calls])
 
 
 def test_work_grows_linearly_with_the_column_count():

@@ -60,7 +60,7 @@ def every_class(base: type[TrilithError] = TrilithError) -> list[type[TrilithErr
     return sorted(set(found), key=lambda cls: (cls.__module__, cls.__name__))
 
 
-def synthetic(kind: type[TrilithError]) -> TrilithError:
+def make_error(kind: type[TrilithError]) -> TrilithError:
     if kind.__init__ is Exception.__init__:
         return kind("what to do")
     parameters = [*inspect.signature(kind.__init__).parameters.values()][1:]
@@ -72,7 +72,7 @@ def synthetic(kind: type[TrilithError]) -> TrilithError:
 
 @pytest.mark.parametrize("kind", every_class(), ids=lambda kind: kind.__name__)
 def test_an_error_is_the_same_after_pickling(kind: type[TrilithError]) -> None:
-    error = synthetic(kind)
+    error = make_error(kind)
     found = pickle.loads(pickle.dumps(error))  # noqa: S301
     assert type(found) is kind
     assert str(found) == str(error)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from trilith.base.fingerprint import code_fingerprint, describe, sources_hash
+from trilith.base.fingerprint import code_fingerprint, format_fingerprint, sources_hash
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -62,6 +62,6 @@ def test_non_source_files_do_not_affect_the_fingerprint(tmp_path: Path) -> None:
 
 
 def test_fingerprint_description_is_human_readable() -> None:
-    words = describe(code_fingerprint())
+    words = format_fingerprint(code_fingerprint())
     assert f"on Python {sys.version_info.major}.{sys.version_info.minor}, sources " in words
     assert words.startswith("trilith ")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from trilith.base.errors import SpecError
-from trilith.base.local_path import local_path
+from trilith.base.local_path import resolve_local_path
 from trilith.ps.store.opening import open_location
 
 NOWHERE = {
@@ -22,7 +22,7 @@ NOWHERE = {
 
 @pytest.mark.parametrize(("text", "why"), NOWHERE.items(), ids=lambda text: repr(text)[:20])
 def test_invalid_path_is_rejected_with_a_one_line_error(text: str, why: str) -> None:
-    for use in (local_path, open_location):
+    for use in (resolve_local_path, open_location):
         with pytest.raises(SpecError, match=why) as rejected:
             use(text)
         assert len(str(rejected.value)) < 200
@@ -33,5 +33,9 @@ def test_home_is_expanded_and_relative_paths_resolve_from_the_base_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert local_path("~/store") == local_path("~/store", Path("/jobs")) == tmp_path / "store"
-    assert local_path("runs/store", Path("/jobs")) == Path("/jobs/runs/store")
+    assert (
+        resolve_local_path("~/store")
+        == resolve_local_path("~/store", Path("/jobs"))
+        == tmp_path / "store"
+    )
+    assert resolve_local_path("runs/store", Path("/jobs")) == Path("/jobs/runs/store")

@@ -6,7 +6,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from trilith.base.machine import available_cpus, free_memory_share, memory_limit_bytes, thread_names
+from trilith.base.machine import (
+    available_cpus,
+    free_memory_fraction,
+    memory_limit_bytes,
+    thread_names,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -121,12 +126,12 @@ def test_cpu_count_includes_only_cpus_available_to_the_process(
 def test_free_memory_is_the_headroom_under_the_tightest_limit(
     tmp_path: Path, files: dict[str, str], share: float
 ) -> None:
-    assert free_memory_share(machine(tmp_path, files)) == share
+    assert free_memory_fraction(machine(tmp_path, files)) == share
 
 
 def test_cpus_and_memory_are_detected_on_this_machine() -> None:
     assert available_cpus() >= 1
-    assert 0 < free_memory_share() <= 1
+    assert 0 < free_memory_fraction() <= 1
 
 
 def test_thread_that_exits_during_listing_is_skipped(tmp_path) -> None:
@@ -156,4 +161,4 @@ def test_the_lowest_memory_limit_of_any_kind_applies(tmp_path: Path, groups, fil
     used = ("pod/job/memory.current", "pod/memory.current", "memory/memory.usage_in_bytes")
     files = dict.fromkeys(used, 3 * GIB) | files
     root = machine(tmp_path, groups | {f"sys/fs/cgroup/{k}": f"{v}\n" for k, v in files.items()})
-    assert (memory_limit_bytes(root), free_memory_share(root)) == (4 * GIB, 0.25)
+    assert (memory_limit_bytes(root), free_memory_fraction(root)) == (4 * GIB, 0.25)

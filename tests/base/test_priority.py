@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from trilith.base.priority import (
-    run_behind_serving,
-    run_behind_training,
-    run_process_behind_serving,
+    deprioritize_below_serving,
+    renice_process_below_serving,
+    run_below_training,
 )
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ def niceness() -> int:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("give_way", [run_behind_training, run_behind_serving])
+@pytest.mark.parametrize("give_way", [run_below_training, deprioritize_below_serving])
 def test_lowering_priority_affects_only_the_calling_thread(give_way: Callable[[], None]) -> None:
     before, seen = niceness(), []
 
@@ -47,7 +47,7 @@ def test_lowering_priority_affects_only_the_calling_thread(give_way: Callable[[]
 
 def test_a_program_that_calls_a_command_keeps_its_priority() -> None:
     before = niceness()
-    run_process_behind_serving()
+    renice_process_below_serving()
     assert niceness() == before
 
 
@@ -57,9 +57,9 @@ from trilith.base import priority
 def of(pid):
     return os.getpriority(os.PRIO_PROCESS, pid), os.sched_getscheduler(pid)
 before = of(0)
-priority.own_process()
-priority.run_process_behind_serving()
-with priority.at_serving_priority(lambda: subprocess.Popen("cat", stdin=subprocess.PIPE)) as child:
+priority.allow_process_renice()
+priority.renice_process_below_serving()
+with priority.start_at_serving_priority(lambda: subprocess.Popen("cat", stdin=subprocess.PIPE)) as child:
     assert of(child.pid) == before != of(0)
 """
 

@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 
 from trilith.base.errors import SpecError, StoreInUseError
 from trilith.base.redaction import (
-    is_almost_a_url,
-    printable_url,
-    redacted,
-    redacted_value,
-    secrets_of,
+    is_malformed_credential_url,
+    redact_text,
+    redact_url,
+    redact_value,
+    url_secrets,
 )
 
 # Signs of a password, with those that have a meaning in URLs.
@@ -38,15 +38,15 @@ _SECRET = st.text(st.sampled_from("QZ47/@:+= %&?#é"), min_size=6, max_size=20).
     ],
 )
 def test_a_url_is_printed_without_its_secrets(url: str, shown: str) -> None:
-    assert printable_url(url) == shown
+    assert redact_url(url) == shown
 
 
 @given(_SECRET)
 @example("Hunter/@:2Hunter")
 def test_password_is_redacted_whatever_characters_it_contains(secret: str) -> None:
     for url in (f"s3://AKIA:{secret}@bucket/x", f"https://host/x?sig={secret.replace('&', '')}"):
-        assert "Hunter" not in printable_url(url)
-        assert "Hunter" not in redacted(f"cannot open {url}", *secrets_of(url))
+        assert "Hunter" not in redact_url(url)
+        assert "Hunter" not in redact_text(f"cannot open {url}", *url_secrets(url))
 
 
 def test_errors_never_show_url_credentials() -> None:
@@ -60,7 +60,7 @@ def test_errors_never_show_url_credentials() -> None:
     "text", ["token:hunter2", "token hunter2", "api-key = hunter2 x", '"password": "hunter2"']
 )
 def test_value_after_a_secret_key_is_redacted(text: str) -> None:
-    assert "hunter2" not in redacted_value(text)
+    assert "hunter2" not in redact_value(text)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_value_after_a_secret_key_is_redacted(text: str) -> None:
 @pytest.mark.parametrize("begin", ["", "s3:", "https://h/?"])
 def test_redacting_long_untrusted_text_is_fast(begin: str, part: str) -> None:
     text = begin + part * (200_000 // len(part))  # many minutes, if the time grew with its square
-    for function in (redacted, printable_url, redacted_value, is_almost_a_url):
+    for function in (redact_text, redact_url, redact_value, is_malformed_credential_url):
         function(text)
 
 
@@ -81,9 +81,9 @@ def test_redacting_long_untrusted_text_is_fast(begin: str, part: str) -> None:
     ],
 )
 def test_addresses_in_a_sentence_are_not_redacted(text: str) -> None:
-    assert redacted(text) == text
+    assert redact_text(text) == text
 
 
 def test_non_secret_words_are_not_redacted() -> None:
-    assert redacted_value("user_id") == "user_id"
-    assert redacted_value("token") == "token"
+    assert redact_value("user_id") == "user_id"
+    assert redact_value("token") == "token"

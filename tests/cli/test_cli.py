@@ -302,7 +302,7 @@ def test_nothing_is_compiled_for_a_start_that_is_rejected(tmp_path: Path, monkey
     assert trilith("train", job, "--store", store, "--reset", "nope").exit_code == 2
     other = write_job(tmp_path, model={"kind": "fm", "dim": 4})
     assert trilith("serve", other, "--store", store).exit_code == 2
-    holder = LeaseHolder.of_this_process("another job")
+    holder = LeaseHolder.for_this_process("another job")
     with acquire_lease(open_location(str(store)), holder, clock=SystemClock(), lease_s=60.0):
         assert trilith("train", other, "--store", store).exit_code == 4
     assert compiled == []
@@ -318,7 +318,7 @@ def test_store_in_use_by_another_writer_exits_with_code_4(tmp_path: Path) -> Non
     from trilith.ps.store.opening import open_location
 
     job, store = write_job(tmp_path), tmp_path / "store"
-    holder = LeaseHolder.of_this_process("another job")
+    holder = LeaseHolder.for_this_process("another job")
     with acquire_lease(open_location(str(store)), holder, clock=SystemClock(), lease_s=60.0):
         result = trilith("train", job, "--store", store)
     assert result.exit_code == 4

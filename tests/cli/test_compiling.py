@@ -8,9 +8,9 @@ from typer.testing import CliRunner
 from tests.base.jit.test_compilation import compile_a_kernel
 from tests.e2e.jobs import write_job
 from tests.e2e.processes import start
-from trilith.base.jit.compilation import announce
+from trilith.base.jit.compilation import notify_compile_started
 from trilith.cli.app import app
-from trilith.cli.reporter import reporting
+from trilith.cli.reporter import open_reporter
 
 pytestmark = pytest.mark.system
 
@@ -19,7 +19,7 @@ __all__ = ["start"]
 
 @pytest.mark.parametrize(("quiet", "lines"), [(False, 1), (True, 0)])
 def test_a_compilation_is_shown_once_it_starts(capsys, quiet, lines):
-    with reporting("job", plain=True, quiet=quiet):
+    with open_reporter("job", plain=True, quiet=quiet):
         assert not capsys.readouterr().err
         compile_a_kernel()
     assert capsys.readouterr().err.count("compiling kernel outer") == lines
@@ -31,8 +31,8 @@ def test_a_compilation_is_shown_once_it_starts(capsys, quiet, lines):
 )
 def test_commands_without_a_reporter_show_a_compilation_once(command, lines, monkeypatch):
     def compile_twice(_):
-        announce("one")
-        announce("two")
+        notify_compile_started("one")
+        notify_compile_started("two")
         raise SystemExit(0)
 
     monkeypatch.setattr("trilith.job.load_job", compile_twice)

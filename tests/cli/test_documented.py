@@ -27,7 +27,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from scripts.build_site import first_example_end, is_run
+from scripts.build_site import first_example_end, is_tested_command
 from tests.conditions import until
 from tests.e2e.serving import serving
 from tests.ports import free_port
@@ -35,7 +35,7 @@ from tests.test_docs import FENCE, PAGES, ROOT, assert_same_output, commands, te
 from trilith.cli.admin.app import app as ps_admin
 from trilith.cli.app import app
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 pytestmark = pytest.mark.system
 
@@ -63,7 +63,11 @@ def steps(page: Path) -> list[tuple[str, str, str]]:
             found.append(("python", block, output[3] if output and output[2] == "text" else ""))
         else:
             typed = _COMMAND.findall(block.replace("\\\n", " "))
-            found += [("command", line, shown) for line, shown in typed if is_first or is_run(line)]
+            found += [
+                ("command", line, shown)
+                for line, shown in typed
+                if is_first or is_tested_command(line)
+            ]
     return found
 
 
@@ -167,7 +171,7 @@ def test_the_readme_starts_with_python_and_its_output() -> None:
 
 def test_first_job_serves_the_predict_requests_in_the_docs() -> None:
     job = ROOT / "examples" / "custom-csv.yaml"
-    plan = resolve(load_job(job, changes={("serve", "listen"): "127.0.0.1:0"}))
+    plan = resolve_plan(load_job(job, changes={("serve", "listen"): "127.0.0.1:0"}))
     pages = [page for page in PAGES if "trilith serve shop/job.yaml" not in text_of(page)]
     typed = [words for page in pages for _, *words in commands(page)]
     requested = [words for words in typed if words[:1] == ["predict"] and "127.0.0.1:8500" in words]

@@ -24,7 +24,7 @@ def call(*words: object, given: bytes | None = None) -> Result:
     return CliRunner().invoke(app, ["events", *map(str, words)], input=given)
 
 
-def tailed(folder: Path, *words: object) -> list[dict[str, object]]:
+def run_tail(folder: Path, *words: object) -> list[dict[str, object]]:
     result = call("tail", folder, *words)
     assert result.exit_code == 0, result.output
     return [json.loads(line) for line in result.stdout.splitlines()]
@@ -41,7 +41,7 @@ def test_lines_of_standard_input_are_appended(tmp_path: Path) -> None:
         assert result.exit_code == Exit.UNUSABLE
         assert 'record 1: not JSON: {"n":' in result.stderr
         assert "2 left out" in result.stderr
-    assert tailed(tmp_path / "clicks", "-n", 2) == [
+    assert run_tail(tmp_path / "clicks", "-n", 2) == [
         {"n": 1, "event_ts_us": 6},
         {"n": 2, "event_ts_us": 7},
     ]
@@ -68,7 +68,7 @@ def test_files_of_any_format_are_appended(tmp_path: Path, name: str) -> None:
     with EventsServer(tmp_path / "events") as server:
         result = call("append", tmp_path / name, "-s", "clicks", "-t", server.address)
     assert result.exit_code == 0, result.output
-    assert tailed(tmp_path / "events" / "clicks") == [{"a": "x", "event_ts_us": "5"}]
+    assert run_tail(tmp_path / "events" / "clicks") == [{"a": "x", "event_ts_us": "5"}]
 
 
 def test_status_shows_stream_offsets_and_consumers(tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ def test_cluster_example_declares_its_process_counts(tmp_path: Path) -> None:
     job = JobText.read(file, spread=ProcessCounts(), store=str(tmp_path / "kept"))
     plan = job.plan()
     assert (plan.cluster.shards, plan.cluster.standbys, plan.cluster.workers) == (2, 1, 2)
-    assert len(plan.serve.servers) == 2
+    assert len(plan.serve.replica_configs) == 2
     assert len(plan.source.partitions()) >= plan.cluster.workers
     result = CliRunner().invoke(app, ["job", "validate", str(file)])
     assert result.exit_code == 0, result.output

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.cluster.recipes import JOB, learned, run
+from tests.cluster.recipes import JOB, run, train_store
 from tests.e2e.jobs import write_job
 from tests.e2e.processes import Process, start
 from trilith.serving.client import PredictClient
@@ -27,10 +27,10 @@ EXAMPLE = "reader=anna,device=phone,recipe=r01,diets=vegan|low-carb,minutes=20"
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return learned(tmp_path_factory.mktemp("recipes"))
+    return train_store(tmp_path_factory.mktemp("recipes"))
 
 
-def explained(*arguments: object) -> dict[str, Any]:
+def run_explain(*arguments: object) -> dict[str, Any]:
     result = run("explain", JOB, "--json", *arguments)
     assert result.exit_code == 0, result.output
     found: dict[str, Any] = json.loads(result.stdout)
@@ -47,8 +47,8 @@ def test_contributions_add_up_to_the_logit_of_the_prediction(
         context: dict[str, FeatureValue] = {"reader": "anna", "device": "phone", "minutes": 20}
         response = client.predict(context, [{"recipe": "r01", "diets": ["vegan", "low-carb"]}])
     for found in (
-        explained("-c", EXAMPLE, "--store", store),
-        explained("-c", EXAMPLE, "--target", target),
+        run_explain("-c", EXAMPLE, "--store", store),
+        run_explain("-c", EXAMPLE, "--target", target),
     ):
         total = found["baseline"] + sum(entry["contribution"] for entry in found["contributions"])
         assert total == pytest.approx(found["logit"], abs=1e-5)
@@ -60,7 +60,7 @@ def test_contributions_add_up_to_the_logit_of_the_prediction(
 
 
 def test_omitted_features_are_shown_as_missing(store: Path) -> None:
-    found = explained("-c", "reader=anna", "--store", store)
+    found = run_explain("-c", "reader=anna", "--store", store)
     values = {entry["feature"]: entry["value"] for entry in found["contributions"]}
     assert (values["recipe"], values["reader_x_diet"], values["hour"]) == (
         "missing",
@@ -83,11 +83,11 @@ def test_text_output_lists_the_largest_contributions_first(store: Path) -> None:
 
 def test_explain_lists_the_highest_weight_ids_of_a_feature(store: Path) -> None:
     """In order of their length, which no other row exceeds."""
-    every = explained("--slot", "recipe", "--rows", 1_000, "--store", store)["slots"][0]
+    every = run_explain("--slot", "recipe", "--rows", 1_000, "--store", store)["slots"][0]
     lengths = [math.hypot(*row["weights"]) for row in every["examples"]]
     assert len(lengths) == every["rows"] > 3
     assert lengths == sorted(lengths, reverse=True)
-    first = explained("--slot", every["slot"], "--rows", 3, "--store", store)["slots"][0]
+    first = run_explain("--slot", every["slot"], "--rows", 3, "--store", store)["slots"][0]
     assert first["examples"] == every["examples"][:3]
     shown = run("explain", JOB, "--slot", "recipe", "--rows", 3, "--store", store)
     assert f"{lengths[0]:.4f}" in shown.stdout

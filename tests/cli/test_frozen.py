@@ -46,7 +46,7 @@ def test_several_frozen_servers_run_alongside_a_trainer(
     )
     trainer = start("serve", job, "--plain")
     trainer.wait_for("serving small on")
-    store = OfflineStore.at(str(tmp_path / "store"))
+    store = OfflineStore.open(str(tmp_path / "store"))
     until(lambda: store.location.list(MANIFESTS), "a checkpoint")
     until(lambda: store.manifest(None).holds_model, "a checkpoint after the first example")
     frozen = [start("serve", job, "--frozen", "--plain") for _ in range(2)]
@@ -74,7 +74,7 @@ def test_frozen_server_serves_the_chosen_version_or_snapshot(
     job = write_job(tmp_path, store={"url": "store"})
     assert run("train", job, "--quiet").exit_code == 0
     # The first may have been made before anything was learned.
-    found = OfflineStore.at(str(tmp_path / "store")).checkpoints()
+    found = OfflineStore.open(str(tmp_path / "store")).checkpoints()
     epoch = next(checkpoint.epoch for checkpoint in found if checkpoint.rows)
     served = start("serve", job, "--frozen", "--epoch", epoch, "--plain").wait_for(SERVING)
     assert int(served[2]) == epoch

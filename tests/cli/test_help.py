@@ -35,7 +35,7 @@ def commands(name: str, command: Any) -> Iterator[tuple[str, Any]]:
 COMMANDS = dict(command for program in PROGRAMS.items() for command in commands(*program))
 
 
-def calls(text: str) -> Iterator[list[str]]:
+def example_commands(text: str) -> Iterator[list[str]]:
     """The calls of our programs in examples. What stands behind three spaces explains one."""
     for line in text.splitlines():
         words = shlex.shlex(line.strip().partition("   ")[0], posix=True, punctuation_chars=True)
@@ -53,7 +53,7 @@ def calls(text: str) -> Iterator[list[str]]:
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_help_page_has_valid_example_commands(name: str) -> None:
     _, _, examples = COMMANDS[name].help.partition("Examples:")
-    found = [*calls(examples)]
+    found = [*example_commands(examples)]
     assert any(words[0] == name.split(maxsplit=1)[0] for words in found), (
         "add examples to the docstring"
     )

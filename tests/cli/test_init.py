@@ -20,7 +20,7 @@ from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 pytestmark = pytest.mark.system
 
@@ -137,7 +137,7 @@ def test_a_closed_loop_trains_on_feedback(job):
     run("job", "validate", job)
     ports = [("serve", "listen"), ("serve", "http"), ("events", "listen")]
     changes = dict.fromkeys(ports, "127.0.0.1:0") | {("join", "idle"): "1h"}
-    plan = resolve(load_job(job, changes=changes), follow=True)
+    plan = resolve_plan(load_job(job, changes=changes), follow=True)
     progress = []
     with serving(plan, on_progress=progress.append) as running:
         web = Web(running.fleet.replica_processes[0].http_url)
@@ -187,7 +187,9 @@ def test_log_with_a_reserved_column_gets_a_trainable_recommender():
     assert "label" not in report["job"]
     assert any("a feed reserves the name position" in note for note in report["notes"])
     ports = [("serve", "listen"), ("serve", "http"), ("events", "listen")]
-    plan = resolve(load_job("job.yaml", changes=dict.fromkeys(ports, "127.0.0.1:0")), follow=True)
+    plan = resolve_plan(
+        load_job("job.yaml", changes=dict.fromkeys(ports, "127.0.0.1:0")), follow=True
+    )
     with serving(plan) as running:
         web = Web(running.fleet.replica_processes[0].http_url)
         # The shell fills in the time of the job file's example.
@@ -222,7 +224,7 @@ def test_a_list_of_items_becomes_the_catalog_of_a_feed(text, options, features):
     job = json.loads(run("init", "items.csv", "--online", "--json", *options).stdout)["job"]
     assert [feature["name"] for feature in job["features"]] == features
     assert (job["label"], job["features"][0]["ttl"]) == ({"column": "click"}, "365d")
-    source = resolve(load_job("job.yaml"), follow=True).source
+    source = resolve_plan(load_job("job.yaml"), follow=True).source
     [history] = (name for name in source.partitions() if source.of([name]).stage == "history")
     assert sum(len(chunk.offsets) for chunk in source.read(history, 0)) == 3
 
@@ -235,4 +237,4 @@ def test_a_catalog_needs_a_time_and_a_recommended_item():
         ({("model",): {"kind": "fm"}}, "set serve.recommend"),
     ):
         with pytest.raises(JobFileError, match=message):
-            resolve(load_job("job.yaml", changes=change))
+            resolve_plan(load_job("job.yaml", changes=change))

@@ -43,9 +43,12 @@ def write_streams(folder: Path, shown: Any = SHOWN, acted: Any = ACTED) -> None:
                 log.append(batch)
 
 
-def take_more(joiner: JoinerProcess) -> None:
+def advance_joiner(joiner: JoinerProcess) -> None:
     before = joiner.counts.impressions
-    until(lambda: joiner.advance() and joiner.counts.impressions > before, "it has read more")
+    until(
+        lambda: joiner.process_next_chunk() and joiner.counts.impressions > before,
+        "it has read more",
+    )
 
 
 def joined(folder: Path, stream: str) -> list[Any]:
@@ -65,7 +68,7 @@ def test_the_command_joins_streams_of_the_log(tmp_path: Path, parts: int) -> Non
             )
             assert result.exit_code == 0, result.output
     with open_join(load_job(job), 0, parts) as plan:
-        spec, consumer = plan.spec, plan.consumer
+        spec, consumer = plan.spec, plan.consumer_name
     # Retention may delete what was joined.
     assert committed_offsets(tmp_path / "events" / "actions")[consumer] == len(ACTED)
     assert examples_in(spec, joined(tmp_path / "events", "examples")) == expected(
@@ -96,7 +99,7 @@ def test_partition_count_follows_the_workers_and_never_shrinks(
                 open_join(job, part, parts, workers=workers) as plan,
                 JoinerProcess(plan) as joiner,
             ):
-                take_more(joiner)
+                advance_joiner(joiner)
                 joiner.commit()
         status = json.loads(
             CliRunner().invoke(app, ["events", "status", str(events), "--json"]).output

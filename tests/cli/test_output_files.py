@@ -11,12 +11,12 @@ from typer.testing import CliRunner
 from tests.e2e.jobs import write_job
 from trilith.base.clock import ManualClock
 from trilith.cli.app import app
-from trilith.cli.demo import _check_folder
+from trilith.cli.demo import _prepare_output_folder
 from trilith.cli.output_files import check_outputs, write_output
-from trilith.cli.report_file import write_page
+from trilith.cli.report_file import write_report_page
 from trilith.cluster.errors import RunError
 from trilith.ingest.log.streams import LogStreams
-from trilith.ps.store.location import is_left_behind
+from trilith.ps.store.location import is_orphaned_temp_file
 from trilith.tools.report.page import Page
 
 INPUT = "is also an input"
@@ -88,10 +88,10 @@ def test_a_report_replaces_only_a_report_or_a_named_file(tmp_path: Path) -> None
     file = tmp_path / "report.html"
     file.write_text("<title>mine<")
     for title, named, found in [("a", None, "mine"), ("b", file, "b"), ("c", None, "c")]:
-        write_page(Page(title, "", tiles=(), plots=(), metrics=()), named, file)
+        write_report_page(Page(title, "", tiles=(), plots=(), metrics=()), named, file)
         assert f"<title>{found}<" in file.read_text()
     (tmp_path / "summary.json").write_text('{"oracle_auc": 0.8}')
-    _check_folder(tmp_path)
+    _prepare_output_folder(tmp_path)
 
 
 def test_logs_and_stores_delete_only_their_own_temporary_files(tmp_path: Path) -> None:
@@ -100,5 +100,5 @@ def test_logs_and_stores_delete_only_their_own_temporary_files(tmp_path: Path) -
     with LogStreams(tmp_path, ManualClock(0)) as streams:
         streams.stream("clicks")
     assert [file.name for file in tmp_path.glob("clicks/*.new")] == ["notes.new"]
-    assert is_left_behind("blocks/a.tmp-1-2")
-    assert not is_left_behind("blocks/notes.tmp-copy")
+    assert is_orphaned_temp_file("blocks/a.tmp-1-2")
+    assert not is_orphaned_temp_file("blocks/notes.tmp-copy")

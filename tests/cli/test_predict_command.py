@@ -15,12 +15,12 @@ from typer.testing import CliRunner, Result
 from tests.certificates import Authority, make_certificate
 from tests.e2e.jobs import job_text
 from tests.e2e.serving import serving
-from tests.ports import rejecting
+from tests.ports import refusing_address
 from trilith.base.rpc.grpc_tls import server_credentials
 from trilith.base.rpc.tls import Tls
 from trilith.cli.app import app
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -38,7 +38,7 @@ FEATURES = [
 
 @pytest.fixture(scope="module")
 def target() -> Iterator[str]:
-    plan = resolve(parse_job(job_text(features=FEATURES, model={"kind": "fm", "dim": 4})))
+    plan = resolve_plan(parse_job(job_text(features=FEATURES, model={"kind": "fm", "dim": 4})))
     with serving(plan) as run:
         yield run.addresses[0]
 
@@ -126,9 +126,9 @@ def test_candidates_can_be_a_json_array(target: str) -> None:
 
 
 def test_unreachable_server_exits_with_code_1() -> None:
-    result = predict("-t", rejecting(), "-c", "item_id=1", "--timeout", 1)
+    result = predict("-t", refusing_address(), "-c", "item_id=1", "--timeout", 1)
     assert result.exit_code == 1
-    assert rejecting() in result.output
+    assert refusing_address() in result.output
 
 
 def test_untrusted_server_certificate_gives_a_one_line_error(tmp_path: Path) -> None:

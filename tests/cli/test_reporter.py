@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.live import Live
 
 from tests.cluster.run_progress import progress_at
-from trilith.base.units import Routine
+from trilith.base.units import RoutineMessage
 from trilith.cli.reporter import LineReporter, PanelReporter, QuietReporter
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ def test_progress_lines_continue_if_elapsed_time_decreases() -> None:
     out = io.StringIO()
     reporter = LineReporter(Console(file=out, width=200))
     for elapsed_s in (0.0, 1.0, 100.0, 104.0, 0.5, 2.0, 6.0):  # 0.5: a coordinator that took over
-        reporter.progress(progress_at(elapsed_s))
+        reporter.show_progress(progress_at(elapsed_s))
     reported = [float(line.split()[0]) for line in out.getvalue().splitlines()]
     assert reported == [0.0, 100.0, 0.5, 6.0]
 
@@ -33,7 +33,7 @@ def test_state_change_prints_a_line_and_an_unchanged_pause_does_not() -> None:
     reporter = LineReporter(Console(file=out, width=200))
     states = {0.0: "training", 1.0: "paused", 20.0: "paused", 21.0: "training", 22.0: "finished"}
     for elapsed_s, state in {**states, 60.0: "finished"}.items():
-        reporter.progress(replace(progress_at(elapsed_s), state=state))
+        reporter.show_progress(replace(progress_at(elapsed_s), state=state))
     lines = out.getvalue().splitlines()
     assert [float(line.split()[0]) for line in lines] == [0.0, 1.0, 21.0, 22.0]
     assert lines[1].endswith("  paused")
@@ -43,22 +43,22 @@ def test_state_change_prints_a_line_and_an_unchanged_pause_does_not() -> None:
 def test_stall_is_shown_on_each_line_and_on_the_panel() -> None:
     out, stall = io.StringIO(), "Nothing has been learned for 30 s, though the stream has more"
     progress = replace(progress_at(0.0), stall=stall)
-    LineReporter(Console(file=out, width=300)).progress(progress)
+    LineReporter(Console(file=out, width=300)).show_progress(progress)
     assert out.getvalue().endswith(f"  {stall}\n")
-    assert any(stall in line for line in on_screen(80, progress=progress))
+    assert any(stall in line for line in render_screen(80, progress=progress))
 
 
 def test_quiet_command_reports_only_problems() -> None:
     out = io.StringIO()
     reporter = QuietReporter(Console(file=out, width=200))
-    reporter.step("compiling")
-    reporter.notify(Routine("resumed at epoch 8"))
-    reporter.progress(progress_at(1.0))
+    reporter.show_step("compiling")
+    reporter.notify(RoutineMessage("resumed at epoch 8"))
+    reporter.show_progress(progress_at(1.0))
     reporter.notify("the store cannot be written")
     assert out.getvalue() == "the store cannot be written\n"
 
 
-def on_screen(width: int, *said: str, progress: RunProgress) -> list[str]:
+def render_screen(width: int, *said: str, progress: RunProgress) -> list[str]:
     """What a terminal shows, lines that scrolled away included."""
     out = io.StringIO()
     console = Console(
@@ -66,7 +66,7 @@ def on_screen(width: int, *said: str, progress: RunProgress) -> list[str]:
     )
     with Live(console=console, auto_refresh=False) as live:
         reporter = PanelReporter("clicks", live)
-        reporter.progress(progress)
+        reporter.show_progress(progress)
         for message in said:
             reporter.notify(message)
         live.refresh()
@@ -79,7 +79,7 @@ def on_screen(width: int, *said: str, progress: RunProgress) -> list[str]:
     [("training", "training"), ("paused", "paused"), ("finished", "end of stream")],
 )
 def test_the_panel_shows_the_state_in_80_columns(width: int, state: str, shown: str) -> None:
-    lines = on_screen(width, "operator: [dim]x[/]", progress=replace(LARGE, state=state))
+    lines = render_screen(width, "operator: [dim]x[/]", progress=replace(LARGE, state=state))
     assert any(f"clicks · {shown} ─" in line for line in lines)
     assert "operator: [dim]x[/]" in lines
     panel = [line for line in lines if line.startswith("│")]

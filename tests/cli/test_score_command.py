@@ -11,7 +11,7 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 
-from tests.cluster.recipes import DATA, JOB, learned, rows, run
+from tests.cluster.recipes import DATA, JOB, rows, run, train_store
 from tests.e2e.processes import ROOT, Process, start
 from trilith.serving.client import PredictClient
 
@@ -27,10 +27,10 @@ HEADER, *RECORDS = DATA.read_text(encoding="utf-8").splitlines()
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return learned(tmp_path_factory.mktemp("recipes"))
+    return train_store(tmp_path_factory.mktemp("recipes"))
 
 
-def scored(store: Path, file: object, out: Path, *arguments: object) -> list[dict[str, Any]]:
+def run_score(store: Path, file: object, out: Path, *arguments: object) -> list[dict[str, Any]]:
     result = run("score", JOB, file, "--out", out, "--store", store, *arguments)
     assert result.exit_code == 0, result.output
     if out.suffix == ".csv":
@@ -43,13 +43,13 @@ def scored(store: Path, file: object, out: Path, *arguments: object) -> list[dic
 
 def test_output_has_one_row_per_record_in_file_order(store: Path, tmp_path: Path) -> None:
     """Whatever is wrong with a record; those around it are predicted as if it were not there."""
-    whole = scored(store, DATA, tmp_path / "whole.csv", "--keep", "recipe")
+    whole = run_score(store, DATA, tmp_path / "whole.csv", "--keep", "recipe")
     assert [row["record"] for row in whole] == [str(n) for n in range(len(RECORDS))]
     assert [row["recipe"] for row in whole] == [line.split(",")[2] for line in RECORDS]
     bad = [RECORDS[0], "2026-03-02T06:38:00+01:00,kai,r12,,long,phone,1", "one,two", RECORDS[1]]
     bad += ["yesterday,kai,r12,,45,phone,1", RECORDS[2]]
     (tmp_path / "bad.csv").write_text("\n".join([HEADER, *bad]), encoding="utf-8")
-    found = scored(store, tmp_path / "bad.csv", tmp_path / "scored.csv", "--keep", "recipe")
+    found = run_score(store, tmp_path / "bad.csv", tmp_path / "scored.csv", "--keep", "recipe")
     assert [row["record"] for row in found] == list("012345")
     assert [found[n]["probability"] for n in (0, 3, 5)] == [row["probability"] for row in whole[:3]]
     reasons = [row["rejected"] for row in found]
@@ -66,11 +66,11 @@ def test_formats_carry_the_same_predictions(store: Path, tmp_path: Path) -> None
     pq.write_table(table, tmp_path / "recipes.parquet")
     lines = [json.dumps(row, default=datetime.isoformat) for row in table.to_pylist()]
     (tmp_path / "recipes.jsonl").write_text("\n".join(lines), encoding="utf-8")
-    of_csv = scored(store, DATA, tmp_path / "csv.csv")
+    of_csv = run_score(store, DATA, tmp_path / "csv.csv")
     expected = np.array([row["probability"] for row in of_csv], dtype=np.float32)
     for suffix in ("parquet", "jsonl"):
         out = tmp_path / f"scored.{suffix}"
-        found = scored(store, tmp_path / f"recipes.{suffix}", out)
+        found = run_score(store, tmp_path / f"recipes.{suffix}", out)
         assert [row["record"] for row in found] == list(range(len(RECORDS)))
         assert all(row["rejected"] is None for row in found)
         values = np.array([row["probability"] for row in found], dtype=np.float32)
@@ -83,7 +83,7 @@ def test_server_and_store_give_the_same_scores(
     """Through trilith score, and through a call of Predict, to a millionth."""
     server = start("serve", JOB, "--frozen", "--store", store, "--listen", "127.0.0.1:0", "--plain")
     target = server.wait_for(r"serving recipes on (\S+:\d+), frozen at epoch")[1]
-    of_store = scored(store, DATA, tmp_path / "store.csv")
+    of_store = run_score(store, DATA, tmp_path / "store.csv")
     result = run("score", JOB, DATA, "--out", tmp_path / "served.csv", "--target", target)
     assert result.exit_code == 0, result.output
     served = rows(tmp_path / "served.csv")
@@ -118,9 +118,9 @@ def test_kept_text_is_formula_escaped_in_csv_and_unchanged_elsewhere(
     record = rows(DATA)[0]
     lines = [json.dumps(record | {"=note": text}) for text in (*formulas, *plain)]
     (tmp_path / "new.jsonl").write_text("\n".join(lines), encoding="utf-8")
-    found = scored(store, tmp_path / "new.jsonl", tmp_path / "scored.csv", "--keep", "=note")
+    found = run_score(store, tmp_path / "new.jsonl", tmp_path / "scored.csv", "--keep", "=note")
     assert [row["'=note"] for row in found] == [f"'{text}" for text in formulas] + plain
-    found = scored(store, tmp_path / "new.jsonl", tmp_path / "scored.jsonl", "--keep", "=note")
+    found = run_score(store, tmp_path / "new.jsonl", tmp_path / "scored.jsonl", "--keep", "=note")
     assert [row["=note"] for row in found] == formulas + plain
 
 

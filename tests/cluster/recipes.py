@@ -22,7 +22,7 @@ def run(*arguments: object, stdin: bytes | None = None) -> Result:
     return CliRunner().invoke(app, [str(argument) for argument in arguments], input=stdin)
 
 
-def learned(folder: Path) -> Path:
+def train_store(folder: Path) -> Path:
     """A store in the folder that has learned all recipes."""
     store = folder / "store"
     result = run("train", JOB, "--store", store, "--quiet")

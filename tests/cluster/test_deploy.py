@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from tests.conditions import until
 from tests.e2e.jobs import write_job
 from tests.e2e.processes import start
-from tests.e2e.served_models import is_ready, learned, plan_of, source_of
+from tests.e2e.served_models import is_ready, plan_of, source_of, train_model
 from tests.e2e.serving import serving
 from tests.ports import free_port
 from tests.web import DEADLINE_S, Web
@@ -21,10 +21,10 @@ from trilith.base.clock import SystemClock
 from trilith.base.watched_files import WatchedFiles
 from trilith.cli import signals
 from trilith.cli.app import app
-from trilith.cluster.coordinator.operations.snapshot import pin
+from trilith.cluster.coordinator.operations.snapshot import pin_checkpoint
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import current_holder
 from trilith.ps.store.lease_record import read_leases
@@ -64,7 +64,7 @@ def health_of(target: str) -> str:
     return health_pb2.HealthCheckResponse.ServingStatus.Name(status)
 
 
-def waiting(start, job):
+def start_standby(start, job):
     """A process that serves the checkpoints of another, and its HTTP."""
     process = start("serve", job, "--wait", "--http", "127.0.0.1:0", "--plain")
     web = Web(process.wait_for(r"serving HTTP at (\S+)")[1])
@@ -76,7 +76,7 @@ def epoch_of(web: Web) -> int:
     return web.ask("/v1/predict", ASKED).body["version"]["shards"][0]["epoch"]
 
 
-def saved(folder, store: str = "store"):
+def wait_for_checkpoint(folder, store: str = "store"):
     catalog = CheckpointCatalog(open_location(str(folder / store)))
     until(lambda: (found := catalog.newest_intact()) and found.holds_model, "a checkpoint")
     return catalog.newest_intact()
@@ -99,7 +99,7 @@ def test_compiling_process_is_live_but_not_ready_and_stops_on_sigterm(
     if command == "serve":
         web = Web(f"http://{http}")
         assert [web.status("/healthz"), web.status("/readyz")] == [200, 503]
-        assert "starting" in web.unchecked("/v1/predict", ASKED).error[2]
+        assert "starting" in web.send_unchecked("/v1/predict", ASKED).error[2]
         assert health_of(listen) == "NOT_SERVING"
     ended, _, said = process.end(signal.SIGTERM)
     assert (ended, "by SIGTERM while starting" in said) == (code, True)
@@ -146,15 +146,15 @@ def test_waiting_server_follows_the_store_forwards_events_and_takes_over(start, 
     job = write_job(tmp_path, **LIVE)
     first = start("serve", job, "--plain")
     first.wait_for("serving small on")
-    second, web = waiting(start, job)  # though nothing was learned yet
-    third, other = waiting(start, job)
+    second, web = start_standby(start, job)  # though nothing was learned yet
+    third, other = start_standby(start, job)
     for learned_from, ended in ((50, None), (100, first)):
         if ended is not None:
             ended.end(signal.SIGKILL)
         before = web.ask("/v1/predict", ASKED).body["probabilities"]
         assert web.ask("/v1/events/clicks", CLICKS).status == 200
-        until(lambda: sum(saved(tmp_path).positions.values()) == learned_from)  # noqa: B023
-        epoch = saved(tmp_path).shards[0].cursor.epoch
+        until(lambda: sum(wait_for_checkpoint(tmp_path).positions.values()) == learned_from)  # noqa: B023
+        epoch = wait_for_checkpoint(tmp_path).shards[0].cursor.epoch
         until(lambda: min(epoch_of(web), epoch_of(other)) >= epoch)  # noqa: B023
         now = [site.ask("/v1/predict", ASKED).body["probabilities"] for site in (web, other)]
         assert now[0] == now[1] > before
@@ -165,13 +165,13 @@ def test_waiting_server_follows_the_store_forwards_events_and_takes_over(start, 
 
 def test_waiting_server_with_a_new_feature_serves_and_resumes_the_model(start, tmp_path) -> None:
     job = write_job(tmp_path, store={"url": "store"})
-    with serving(resolve(load_job(job))) as run, PredictClient(run.addresses) as client:
-        until(lambda: sum(saved(tmp_path).positions.values()) == 2_000)
+    with serving(resolve_plan(load_job(job))) as run, PredictClient(run.addresses) as client:
+        until(lambda: sum(wait_for_checkpoint(tmp_path).positions.values()) == 2_000)
         features = [
             *load_job(job).document.root["features"],
             {"name": "hour", "kind": "hour_of_day"},
         ]
-        process, web = waiting(
+        process, web = start_standby(
             start, write_job(tmp_path, store={"url": "store"}, features=features)
         )
         until(lambda: client.get_model().version.shards[0].epoch >= epoch_of(web))
@@ -184,16 +184,16 @@ def test_waiting_server_with_a_new_feature_serves_and_resumes_the_model(start, t
 
 
 def test_waiting_server_uses_the_promoted_model_from_its_first_request(start, tmp_path) -> None:
-    candidate, champion = learned(tmp_path, "candidate"), source_of(tmp_path, "champion")
+    candidate, champion = train_model(tmp_path, "candidate"), source_of(tmp_path, "champion")
     job = tmp_path / champion.file
     job.write_text(champion.text)
     with serving(plan_of(champion, tmp_path)) as run:
-        saved(tmp_path, "store-champion")
+        wait_for_checkpoint(tmp_path, "store-champion")
         run.target.add_model(candidate, 0.0, new_columns=False)
         until(lambda: is_ready(run.target, "candidate"))
         until(lambda: all(model.behind_s == 0.0 for model in run.target.models()))
         run.target.promote("candidate", max_behind_s=60.0)
-        process, web = waiting(start, job)
+        process, web = start_standby(start, job)
         assert web.ask("/v1/predict", ASKED).body["model"] == "candidate"
         process.end(signal.SIGINT)
 
@@ -203,21 +203,21 @@ def test_waiting_server_serves_the_last_good_weights_during_a_guard_hold(start, 
 
     def learn(positions: int) -> int:
         events.append("clicks", CLICKS)
-        until(lambda: sum(saved(tmp_path).positions.values()) == positions)
+        until(lambda: sum(wait_for_checkpoint(tmp_path).positions.values()) == positions)
         return run.target.create_snapshot(f"at-{positions}").epoch
 
     def responded() -> list[float]:
         return web.ask("/v1/predict", ASKED).body["probabilities"]
 
-    plan = resolve(load_job(job), follow=True)
+    plan = resolve_plan(load_job(job), follow=True)
     with serving(plan) as run, EventsClient(run.events_address) as events:
         epoch = learn(50)
-        process, web = waiting(start, job)
+        process, web = start_standby(start, job)
         good = responded()
         learn(100)
         until(lambda: responded() > good)
-        store = run.coordinator.job.store.checkpoints("holding")
-        pin(store, LAST_GOOD, epoch, SystemClock())
+        store = run.coordinator.job.store.require_store("holding")
+        pin_checkpoint(store, LAST_GOOD, epoch, SystemClock())
         until(lambda: responded() == good)
         delete_snapshot(open_location(store.url), LAST_GOOD)
         until(lambda: responded() > good)
@@ -226,7 +226,7 @@ def test_waiting_server_serves_the_last_good_weights_during_a_guard_hold(start, 
         learn(150)
         until(lambda: run.target.status().replicas[0].epochs[0] <= paused)
         process.end(signal.SIGINT)
-        process, web = waiting(start, job)
+        process, web = start_standby(start, job)
         assert epoch_of(web) <= paused
         before = responded()
         run.target.resume("publishing")
@@ -238,7 +238,7 @@ def test_waiting_server_uses_an_older_checkpoint_if_the_newest_is_corrupt(start,
     job = write_job(tmp_path, store={"url": "store"})
     for more in (["--max-examples", "1000"], []):
         assert start("train", job, "--plain", *more).end()[0] == 0
-    chain = saved(tmp_path).shards[0]
+    chain = wait_for_checkpoint(tmp_path).shards[0]
     file = tmp_path / "store" / block_name(0, chain.blocks[-1])
     file.write_bytes(bytes(byte ^ 1 for byte in file.read_bytes()))
     process = start("serve", job, "--wait", "--plain")

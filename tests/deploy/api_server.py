@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
 from tests.conditions import until
-from tests.deploy.containers import OUTSIDE, own_network
+from tests.deploy.containers import OUTSIDE, isolated_network
 from tests.deploy.image import output
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def api_server(folder: Path) -> Iterator[Callable[..., str]]:
         )
         return requested.returncode == 0
 
-    with own_network(), ExitStack() as stack:
+    with isolated_network(), ExitStack() as stack:
         log = stack.enter_context((folder / "log").open("w"))
         for command in (etcd, server):
             process = stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))

@@ -53,7 +53,7 @@ def _ip(*commands: str, within: tuple[str, ...] = ()) -> None:
 
 
 @contextmanager
-def own_network() -> Iterator[None]:
+def isolated_network() -> Iterator[None]:
     """One without a way out."""
     with _in_new_network():
         _ip("link add pods up type bridge", f"address add {OUTSIDE}/24 dev pods")
@@ -73,7 +73,7 @@ class Machine:
 
 
 def add_machine(number: int, stack: ExitStack) -> Machine:
-    """Add a machine to own_network() until the stack closes. It has no default route. number: the end of its address."""
+    """Add a machine to isolated_network() until the stack closes. It has no default route. number: the end of its address."""
     with _in_new_network():
         held = os.open(_NETWORK, os.O_RDONLY)
     stack.callback(os.close, held)
@@ -214,5 +214,5 @@ class Site:
 @contextmanager
 def site_of(image: Image, folder: Path) -> Iterator[Site]:
     """What still runs at its end is killed."""
-    with own_network(), ExitStack() as stack:
+    with isolated_network(), ExitStack() as stack:
         yield Site(image, folder, stack)

@@ -41,7 +41,7 @@ def last_built() -> Image:
     return Image(KEPT / "root", json.loads((KEPT / "config.json").read_text()))
 
 
-def built() -> Image:
+def build_image() -> Image:
     """Built anew where wheel, job or Containerfile have changed."""
     wheel, stamp = _wheel(), KEPT / "digest"
     with zipfile.ZipFile(wheel) as files:

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 
-def needs(*programs: str, root: bool = False) -> None:
+def require_programs(*programs: str, root: bool = False) -> None:
     """Skip where one is not installed. root: it makes namespaces."""
     if missing := [name for name in programs if shutil.which(name) is None]:
         pytest.skip(f"not installed: {', '.join(missing)}")

@@ -37,7 +37,7 @@ def instructions(name: str) -> list[str]:
     return re.findall(rf"^{name} (.*)", stage.replace("\\\n", ""), re.MULTILINE)
 
 
-def of_image(name: str) -> list[str]:
+def image_command(name: str) -> list[str]:
     """ENTRYPOINT or CMD."""
     return json.loads(instructions(name)[0])
 
@@ -56,7 +56,7 @@ def ray_groups(cluster: dict[str, Any]) -> list[dict[str, Any]]:
     return [cluster["spec"]["headGroupSpec"], *cluster["spec"]["workerGroupSpecs"]]
 
 
-def of_pod(pod: dict[str, Any]) -> Recipe:
+def pod_recipe(pod: dict[str, Any]) -> Recipe:
     [container], user = pod["containers"], pod["securityContext"]
     kinds = {"persistentVolumeClaim": None, "secret": "tokens", "emptyDir": "tmp"}
     volumes = {
@@ -65,7 +65,7 @@ def of_pod(pod: dict[str, Any]) -> Recipe:
         for kind in kinds.keys() & volume
     }
     return Recipe(
-        command=container.get("command", of_image("ENTRYPOINT")) + container.get("args", []),
+        command=container.get("command", image_command("ENTRYPOINT")) + container.get("args", []),
         mounts={mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]},
         grace_s=pod.get("terminationGracePeriodSeconds", 30),
         environment={
@@ -81,7 +81,7 @@ def compose() -> dict[str, Any]:
     return yaml.safe_load((DEPLOY / "compose.yaml").read_text())
 
 
-def of_compose() -> Recipe:
+def compose_recipe() -> Recipe:
     service, secrets = compose()["services"]["shop"], compose()["secrets"]
     mounts = {path: name for name, path in (volume.split(":") for volume in service["volumes"])}
     mounts |= dict.fromkeys(service["tmpfs"], "tmp")
@@ -90,14 +90,14 @@ def of_compose() -> Recipe:
         for secret in service["secrets"]
     }
     grace_s = float(service["stop_grace_period"].removesuffix("s"))
-    return Recipe(of_image("ENTRYPOINT") + of_image("CMD"), mounts, grace_s)
+    return Recipe(image_command("ENTRYPOINT") + image_command("CMD"), mounts, grace_s)
 
 
 def unit(instance: str) -> dict[str, str]:
     return dict(re.findall(r"^(\w+)=(.*)", UNIT.read_text().replace("%i", instance), re.MULTILINE))
 
 
-def of_unit(instance: str) -> Recipe:
+def systemd_recipe(instance: str) -> Recipe:
     """The release and the tokens are where docs/guides/deploy.md puts them."""
     said = unit(instance)
     mounts = {

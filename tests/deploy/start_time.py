@@ -13,15 +13,15 @@ from pathlib import Path
 
 from tests.deploy.containers import site_of
 from tests.deploy.image import last_built
-from tests.deploy.recipes import of_compose
+from tests.deploy.recipes import compose_recipe
 
 
-def _have_it_learn(container) -> None:
+def _train_container(container) -> None:
     """From what it has shown: the next one has a model to read then."""
     web, requested = container.machine.web("predict"), {"candidates": [{"item": "lamp"}]}
 
     def respond() -> list[float]:
-        return web.unchecked("/v1/predict", requested).body["probabilities"]
+        return web.send_unchecked("/v1/predict", requested).body["probabilities"]
 
     first = respond()
     container.until(lambda: respond() != first)
@@ -37,11 +37,11 @@ def main() -> None:
             for cases in (("from nothing", "beside another"), ("from its store",)):
                 running = []
                 for case in cases:
-                    running.append(site.start(of_compose()))
+                    running.append(site.start(compose_recipe()))
                     for path in ("/healthz", "/readyz"):
                         took_s[case, path].append(running[-1].answers(path))
                     took_s[case, "processor"].append(sum(running[-1].process.cpu_times()[:2]))
-                    _have_it_learn(running[-1])
+                    _train_container(running[-1])
                 for container in reversed(running):
                     container.stop()
     for (case, path), times_s in took_s.items():

@@ -13,7 +13,7 @@ import yaml
 
 from tests.deploy import api_server
 from tests.deploy.image import output
-from tests.deploy.needs import needs
+from tests.deploy.needs import require_programs
 from tests.deploy.recipes import DEPLOY, ROOT, UNIT, manifests, objects, ray_groups
 
 pytestmark = pytest.mark.more
@@ -21,17 +21,17 @@ pytestmark = pytest.mark.more
 
 @pytest.fixture(scope="module")
 def kubectl(tmp_path_factory):
-    needs(*api_server.PROGRAMS, root=True)
+    require_programs(*api_server.PROGRAMS, root=True)
     with api_server.api_server(tmp_path_factory.mktemp("kubernetes")) as call:
         yield call
 
 
-def customised(kubectl, folder: str) -> dict[str, dict]:
+def kustomize_objects(kubectl, folder: str) -> dict[str, dict]:
     text = kubectl("kustomize", DEPLOY / "kubernetes" / folder)
     return {manifest["kind"]: manifest for manifest in yaml.safe_load_all(text)}
 
 
-def accepted(kubectl, manifest: dict) -> dict:
+def server_side_object(kubectl, manifest: dict) -> dict:
     """As the server would keep it."""
     words = "create", "--dry-run=server", "--validate=strict", "--output=json", "--filename=-"
     return json.loads(kubectl(*words, input=json.dumps(manifest)))
@@ -45,23 +45,24 @@ def pod_of(template: dict) -> dict:
 @pytest.mark.parametrize(("folder", "pods"), [("one", 1), ("beside", 3)])
 def test_the_api_server_accepts_a_deployment_and_its_pods(kubectl, folder, pods) -> None:
     found = {
-        kind: accepted(kubectl, manifest) for kind, manifest in customised(kubectl, folder).items()
+        kind: server_side_object(kubectl, manifest)
+        for kind, manifest in kustomize_objects(kubectl, folder).items()
     }
     spec = found["Deployment"]["spec"]
-    pod = accepted(kubectl, pod_of(spec["template"]))["spec"]
+    pod = server_side_object(kubectl, pod_of(spec["template"]))["spec"]
     assert pod["containers"][0]["image"] == "registry.example/trilith-shop:1"
     assert (spec["replicas"], "affinity" in pod) == (pods, True)
     assert found["PersistentVolumeClaim"]["spec"]["accessModes"] == ["ReadWriteOnce"]
 
 
 def test_the_api_server_accepts_the_pods_of_a_ray_cluster(kubectl) -> None:
-    found = customised(kubectl, "ray")
+    found = kustomize_objects(kubectl, "ray")
     for group in ray_groups(found["RayCluster"]):
-        pod = accepted(kubectl, pod_of(group["template"]))["spec"]
+        pod = server_side_object(kubectl, pod_of(group["template"]))["spec"]
         assert pod["containers"][0]["image"] == "registry.example/trilith-shop:1"
     for manifest in manifests("ray"):
         if manifest["kind"] != "RayCluster":
-            accepted(kubectl, manifest)
+            server_side_object(kubectl, manifest)
 
 
 @pytest.mark.parametrize(
@@ -72,11 +73,11 @@ def test_api_server_rejects_an_invalid_manifest(kubectl, change: dict, why: str)
     template = objects("one")["Deployment"]["spec"]["template"]
     template["spec"]["containers"][0].update(change)
     with pytest.raises(AssertionError, match=why):
-        accepted(kubectl, pod_of(template))
+        server_side_object(kubectl, pod_of(template))
 
 
 def test_compose_accepts_its_file() -> None:
-    needs("docker-compose")
+    require_programs("docker-compose")
     reported = output(
         "docker-compose", "--file", DEPLOY / "compose.yaml", "config", "--format=json"
     )
@@ -86,7 +87,7 @@ def test_compose_accepts_its_file() -> None:
 
 
 def test_systemd_accepts_the_unit_without_warnings(tmp_path: Path) -> None:
-    needs("systemd-analyze")
+    require_programs("systemd-analyze")
     program = tmp_path / "a" / "bin" / "trilith"
     program.parent.mkdir(parents=True)
     program.symlink_to(shutil.which("true"))

@@ -11,7 +11,7 @@ import typer
 import yaml
 
 from tests.deploy import recipes
-from tests.deploy.recipes import DEPLOY, TOKENS, instructions, objects, of_pod
+from tests.deploy.recipes import DEPLOY, TOKENS, instructions, objects, pod_recipe
 from tests.ray_cluster import shipped_settings
 from trilith.cli.app import app
 from trilith.job import parse_job
@@ -27,11 +27,11 @@ ONE, RAY = objects("one"), objects("ray")
 POD = ONE["Deployment"]["spec"]["template"]
 HEAD, NODES = recipes.ray_groups(RAY["RayCluster"])
 RECIPES = {
-    "compose": recipes.of_compose(),
-    "kubernetes": of_pod(POD["spec"]),
-    "systemd": recipes.of_unit("a"),
-    "head": of_pod(HEAD["template"]["spec"]),
-    "node": of_pod(NODES["template"]["spec"]),
+    "compose": recipes.compose_recipe(),
+    "kubernetes": pod_recipe(POD["spec"]),
+    "systemd": recipes.systemd_recipe("a"),
+    "head": pod_recipe(HEAD["template"]["spec"]),
+    "node": pod_recipe(NODES["template"]["spec"]),
 }
 
 
@@ -130,7 +130,7 @@ def test_ray_cluster_service_reaches_every_replica_in_any_pod() -> None:
 
 @pytest.mark.parametrize(("folder", "pod"), [("one", POD), ("ray", HEAD["template"])])
 def test_the_streams_are_on_a_volume_of_one_machine(folder: str, pod: dict) -> None:
-    name = mounted(of_pod(pod["spec"]), plan_of().streams)
+    name = mounted(pod_recipe(pod["spec"]), plan_of().streams)
     [volume] = [volume for volume in pod["spec"]["volumes"] if volume["name"] == name]
     modes = {
         manifest["metadata"]["name"]: manifest["spec"]["accessModes"]

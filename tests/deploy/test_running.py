@@ -13,8 +13,8 @@ from dataclasses import replace
 import pytest
 
 from tests.deploy import containers, image, recipes
-from tests.deploy.needs import needs
-from tests.deploy.recipes import ROOT, TOKENS, objects, of_pod
+from tests.deploy.needs import require_programs
+from tests.deploy.recipes import ROOT, TOKENS, objects, pod_recipe
 from trilith.serving.client import PredictClient
 
 # The first test builds the image.
@@ -26,8 +26,8 @@ ASKED = {"context": {"user": "u7"}, "candidates": [{"item": "lamp"}, {"item": "c
 
 @pytest.fixture(scope="module")
 def built():
-    needs("buildah", "debootstrap", *containers.PROGRAMS, root=True)
-    return image.built()
+    require_programs("buildah", "debootstrap", *containers.PROGRAMS, root=True)
+    return image.build_image()
 
 
 @pytest.fixture
@@ -36,43 +36,43 @@ def site(built, tmp_path):
         yield found
 
 
-def ask(machine, port: int = 8080) -> dict:
-    response = machine.web("predict", port).unchecked("/v1/predict", ASKED)
+def request_prediction(machine, port: int = 8080) -> dict:
+    response = machine.web("predict", port).send_unchecked("/v1/predict", ASKED)
     assert response.status == 200, response.body
     return response.body
 
 
-def teach(container, item: str, machine=None, port: int = 8080) -> None:
+def click_until_first(container, item: str, machine=None, port: int = 8080) -> None:
     """Click on an item there until it is ranked first there."""
     machine = machine or container.machine
 
     def is_first() -> bool:
-        response = ask(machine, port)
+        response = request_prediction(machine, port)
         click = {"request_id": response["request_id"], "item": item}
-        assert machine.web("events", port).unchecked("/v1/feedback", click).status == 200
-        return best(response) == item
+        assert machine.web("events", port).send_unchecked("/v1/feedback", click).status == 200
+        return clear_winner(response) == item
 
     container.until(is_first)
 
 
-def best(response: dict) -> str | None:
+def clear_winner(response: dict) -> str | None:
     """None: neither is far ahead, as no model that has learned nothing has it."""
     lamp, chair = response["probabilities"]
     return "lamp" if lamp > chair + 0.1 else "chair" if chair > lamp + 0.1 else None
 
 
-def assert_kernels_were_within(container) -> None:
+def assert_kernels_precompiled(container) -> None:
     """The log names the variable where a kernel is not in its folder."""
     assert "TRILITH_KERNELS" not in container.said, container.said
 
 
 def test_compose_trains_a_model_from_scratch_that_outlives_the_container(site, tmp_path) -> None:
-    first = site.start(recipes.of_compose())
+    first = site.start(recipes.compose_recipe())
     first.answers("/readyz")
     assert first.process.uids().real == 10001
     assert "Read-only file system" in first.run("touch", "/new").stderr
-    assert first.machine.web().unchecked("/v1/predict", ASKED).status == 401
-    assert best(ask(first.machine)) is None
+    assert first.machine.web().send_unchecked("/v1/predict", ASKED).status == 401
+    assert clear_winner(request_prediction(first.machine)) is None
     check = recipes.compose()["services"]["shop"]["healthcheck"]["test"]
     assert first.run(*check[1:]).returncode == 0
     page = (ROOT / "docs" / "guides" / "deploy.md").read_text()
@@ -80,29 +80,29 @@ def test_compose_trains_a_model_from_scratch_that_outlives_the_container(site, t
     (tmp_path / "secrets").symlink_to("tokens")
     there = "nsenter", f"--net={first.machine.network}", "bash", "-c"
     assert "probabilities" in image.output(*there, curl, cwd=tmp_path)
-    teach(first, "lamp")
+    click_until_first(first, "lamp")
     assert "shop" in first.run("ps-admin", "status").stdout
     assert first.stop() == 0, first.said
 
-    second = site.start(recipes.of_compose())
+    second = site.start(recipes.compose_recipe())
     second.answers("/readyz")
-    assert best(ask(second.machine)) == "lamp"
+    assert clear_winner(request_prediction(second.machine)) == "lamp"
     for container in (first, second):
-        assert_kernels_were_within(container)
+        assert_kernels_precompiled(container)
 
 
 def test_image_has_precompiled_bytecode_for_every_module(site) -> None:
-    container = site.start(replace(recipes.of_compose(), environment={"PYTHONVERBOSE": "1"}))
+    container = site.start(replace(recipes.compose_recipe(), environment={"PYTHONVERBOSE": "1"}))
     container.answers("/readyz")
     assert "/trilith/__init__.py\n" in container.said
     assert re.findall(r"# code object from (/.*\.py)\n", container.said) == []
 
 
 def test_image_runs_as_an_arbitrary_user(site) -> None:
-    container = site.start(replace(of_pod(POD), user="1000650000:0"))
+    container = site.start(replace(pod_recipe(POD), user="1000650000:0"))
     container.answers("/readyz")
-    teach(container, "lamp")
-    assert_kernels_were_within(container)
+    click_until_first(container, "lamp")
+    assert_kernels_precompiled(container)
 
 
 def test_waiting_pod_forwards_clicks_and_trains_after_the_other_stops(site) -> None:
@@ -110,7 +110,7 @@ def test_waiting_pod_forwards_clicks_and_trains_after_the_other_stops(site) -> N
     ports = {port["name"]: port["containerPort"] for port in encoded["ports"]}
 
     def pod():
-        started = site.start(of_pod(POD))
+        started = site.start(pod_recipe(POD))
         for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
             started.answers(
                 encoded[probe]["httpGet"]["path"], ports[encoded[probe]["httpGet"]["port"]]
@@ -118,57 +118,59 @@ def test_waiting_pod_forwards_clicks_and_trains_after_the_other_stops(site) -> N
         return started
 
     old = pod()
-    teach(old, "chair")
+    click_until_first(old, "chair")
     new = pod()
     new.says("this process waits for the lease")
-    teach(new, "lamp")
+    click_until_first(new, "lamp")
     target = f"{new.machine.address}:{ports['grpc']}"
     with PredictClient(target, token=TOKENS["predict.token"], timeout_s=60) as client:
         lamp, chair = client.predict(ASKED["context"], ASKED["candidates"]).probabilities
     assert lamp > chair
-    with requesting(new.machine, retries=0):
+    with background_requests(new.machine, retries=0):
         assert old.stop() == 0, old.said
-        teach(new, "chair")
-    assert_kernels_were_within(new)
+        click_until_first(new, "chair")
+    assert_kernels_precompiled(new)
 
 
 def test_waiting_pod_takes_over_training_if_the_other_is_killed(site) -> None:
-    old = site.start(of_pod(POD))
+    old = site.start(pod_recipe(POD))
     old.answers("/readyz")
-    teach(old, "chair")
-    new = site.start(of_pod(POD))
+    click_until_first(old, "chair")
+    new = site.start(pod_recipe(POD))
     new.answers("/readyz")
     new.says("this process waits for the lease")
     old.kill()
-    teach(new, "lamp")
+    click_until_first(new, "lamp")
 
 
 def test_systemd_instances_replace_each_other_on_the_same_ports(site) -> None:
     host = site.machine()
     line = re.search(r"grep -q '(.*?)'", (ROOT / "docs" / "guides" / "deploy.md").read_text())[1]
-    old = site.start(recipes.of_unit("a"), host)
+    old = site.start(recipes.systemd_recipe("a"), host)
     old.says(line)
     old.answers("/readyz")
-    teach(old, "lamp")
-    with requesting(host, retries=1):
-        new = site.start(recipes.of_unit("b"), host)
+    click_until_first(old, "lamp")
+    with background_requests(host, retries=1):
+        new = site.start(recipes.systemd_recipe("b"), host)
         new.says(line)
         assert old.stop() == 0, old.said
-        teach(new, "chair")
+        click_until_first(new, "chair")
         reload = recipes.unit("b")["ExecReload"].replace("$MAINPID", str(new.process.pid))
         image.output(*shlex.split(reload))
         new.says("reloaded tokens and certificates")
-    assert_kernels_were_within(new)
+    assert_kernels_precompiled(new)
 
 
 def test_ray_cluster_pods_train_and_serve(site) -> None:
     head_group, group = recipes.ray_groups(objects("ray")["RayCluster"])
-    head = site.start(of_pod(head_group["template"]["spec"]))
+    head = site.start(pod_recipe(head_group["template"]["spec"]))
     head.until(lambda: is_probed(head, head_group))
     # As the operator makes it of the group, which runs it in a login shell.
     options = " ".join(f"--{name}={value}" for name, value in group["rayStartParams"].items())
     command = f"ray start --block --address={head.machine.address}:6379 {options}"
-    worker = replace(of_pod(group["template"]["spec"]), command=["/bin/bash", "-lc", "--", command])
+    worker = replace(
+        pod_recipe(group["template"]["spec"]), command=["/bin/bash", "-lc", "--", command]
+    )
     pods = [head, *(site.start(worker) for _ in range(group["replicas"]))]
     for pod in pods[1:]:
         pod.until(lambda pod=pod: is_probed(pod, group))
@@ -180,7 +182,7 @@ def test_ray_cluster_pods_train_and_serve(site) -> None:
         if port["name"].startswith("http"):
             web = there.web(port=port["port"])
             head.until(lambda web=web: web.status("/readyz") == 200)
-            teach(head, "lamp", there, port["port"])
+            click_until_first(head, "lamp", there, port["port"])
     assert "shop" in head.run("ps-admin", "status").stdout
     for pod in pods:
         missed = pod.run("sh", "-c", "grep -rh TRILITH_KERNELS= /tmp/ray/session_latest/logs/")
@@ -200,14 +202,14 @@ def is_open(machine, port: int) -> bool:
 
 
 @contextmanager
-def requesting(machine, retries: int):
+def background_requests(machine, retries: int):
     """Meanwhile no call fails. Each is for a candidate of its own, so that it teaches nothing about the others."""
     outcomes, over = [], threading.Event()
 
     def call() -> object:
         try:
             body = {"context": {"user": "u8"}, "candidates": [{"item": "rug"}]}
-            return machine.web("predict").unchecked("/v1/predict", body).status
+            return machine.web("predict").send_unchecked("/v1/predict", body).status
         except (OSError, http.client.HTTPException) as error:
             return error
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from trilith.serving.predict.predictor import Predictor
 
 
-def counted(predictor: Predictor) -> tuple[int, int]:
+def total_views_and_clicks(predictor: Predictor) -> tuple[int, int]:
     """Views and clicks of all ids, as a replica knows them."""
     statistics = predictor.spec.statistics
     assert statistics is not None

@@ -10,13 +10,13 @@ import pyarrow as pa
 import pytest
 from typer.testing import CliRunner
 
-from tests.e2e.shop import FIRST_S, described, query, records, stored, train
+from tests.e2e.shop import FIRST_S, item_attributes, open_job_store, query, records, train
 from trilith.base.clock import SystemClock
 from trilith.cli.admin.app import app
-from trilith.model.columns.packed import unpacked
+from trilith.model.columns.packed import unpack_columns
 
 STRANGERS = [
-    {"user": "nobody", **described(9_999), "tags": "z| a", "age": 1e6},
+    {"user": "nobody", **item_attributes(9_999), "tags": "z| a", "age": 1e6},
     {"user": -7, "item": "12.0", "age": -1e6},
     {"user": None, "item": "N/A"},
     {"user": 3.0, "item": "i7", "age": 0.5},
@@ -26,7 +26,7 @@ STRANGERS = [
 def export(job, *more):
     given = (
         "export",
-        stored(job).manifest.at.epoch,
+        open_job_store(job).manifest.at.epoch,
         job.with_name("out"),
         "-t",
         job.with_name("store"),
@@ -49,11 +49,11 @@ def check_export(job) -> None:
     train(job)
     result = export(job, "--format", "onnx", "--job", job)
     assert result.exit_code == 0, result.output
-    predictor, examples = stored(job).predictor(SystemClock()), [*records(40), *STRANGERS]
+    predictor, examples = open_job_store(job).predictor(SystemClock()), [*records(40), *STRANGERS]
     response = predictor.predict(query(predictor, {}, examples))
     known = {} if response.known is None else response.known.columns()
     times = {"event_ts_us": [FIRST_S * 1_000_000] * len(examples)}
-    filled_in = unpacked(pa.record_batch(known | times)).to_pylist()
+    filled_in = unpack_columns(pa.record_batch(known | times)).to_pylist()
     predict = exported_predict(job)
     examples = [example | more for example, more in zip(examples, filled_in, strict=True)]
     expected = np.stack([*response.heads.values()] or [response.probabilities], axis=1)

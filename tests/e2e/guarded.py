@@ -28,7 +28,7 @@ class GuardedJob:
         self.tokens = {service: secrets.token_hex(16) for service in SERVICES}
         self.environment = {f"TOKEN_OF_{name}": self.tokens[name] for name in ("serve", "admin")}
         (self._folder / "events.token").write_text(self.tokens["events"], encoding="utf-8")
-        self.hidden = [*self.tokens.values(), line_of(key.read_bytes())]
+        self.hidden = [*self.tokens.values(), key_second_line(key.read_bytes())]
 
     def section(self, service: str, listen: str, **more: Any) -> dict[str, Any]:
         """A service in the job file."""
@@ -44,7 +44,7 @@ class GuardedJob:
         """What a client of a service is given."""
         return {"token": self.tokens[service], "tls": self.tls}
 
-    def found_in(self, *places: str | Path) -> list[str]:
+    def find_leaked_secrets(self, *places: str | Path) -> list[str]:
         """Where any of the secrets is: in a text, or a file below a folder."""
         wanted = [secret.encode() for secret in self.hidden]
         return [
@@ -63,6 +63,6 @@ class GuardedJob:
                 yield str(file), file.read_bytes()
 
 
-def line_of(key: bytes) -> str:
+def key_second_line(key: bytes) -> str:
     """What a private key in PEM has in its second line: enough to know it by."""
     return key.decode().splitlines()[1]

@@ -31,16 +31,16 @@ _processes = multiprocessing.get_context("forkserver")
 _processes.set_forkserver_preload(["tests.faults.nursery"])
 
 
-def begin(said: Path, *arguments: object) -> BaseProcess:
+def start_command(said: Path, *arguments: object) -> BaseProcess:
     """A command under way, whose output of both kinds goes behind what a file holds."""
     process = _processes.Process(
-        target=_run_into, args=([*map(str, arguments)], dict(os.environ), said)
+        target=_run_to_file, args=([*map(str, arguments)], dict(os.environ), said)
     )
     process.start()
     return process
 
 
-def begin_over(
+def start_with_descriptors(
     descriptors: Sequence[int | None], module: str, *arguments: object, **environment: str
 ) -> BaseProcess:
     """A command under way, whose standard input, output and error are these, or closed (None). module: has its main()."""
@@ -48,7 +48,7 @@ def begin_over(
         None if descriptor is None else Connection(os.dup(descriptor)) for descriptor in descriptors
     ]
     process = _processes.Process(
-        target=_run_over,
+        target=_run_with_descriptors,
         args=(theirs, module, [*map(str, arguments)], {**os.environ, **environment}),
     )
     process.start()
@@ -58,7 +58,7 @@ def begin_over(
     return process
 
 
-def _run_over(
+def _run_with_descriptors(
     descriptors: list[Connection | None],
     module: str,
     arguments: list[str],
@@ -75,7 +75,7 @@ def _run_over(
         None if descriptor is None else _stream(number, encoding)  # as Python has it
         for number, descriptor in enumerate(descriptors)
     )
-    _be(arguments, environment, module)
+    _run_main(arguments, environment, module)
 
 
 def _stream(number: int, encoding: str) -> TextIO:
@@ -84,12 +84,12 @@ def _stream(number: int, encoding: str) -> TextIO:
     return open(number, "w" if number else "r", by_line, encoding, closefd=False)
 
 
-def _run_into(arguments: list[str], environment: dict[str, str], said: Path) -> None:
+def _run_to_file(arguments: list[str], environment: dict[str, str], said: Path) -> None:
     with said.open("ab") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
     sys.stdout.reconfigure(line_buffering=True)
-    _be(arguments, environment)
+    _run_main(arguments, environment)
 
 
 def _run(
@@ -100,10 +100,12 @@ def _run(
     out.close()
     err.close()
     sys.stdout.reconfigure(line_buffering=True)
-    _be(arguments, environment)
+    _run_main(arguments, environment)
 
 
-def _be(arguments: list[str], environment: dict[str, str], module: str = "trilith.cli") -> None:
+def _run_main(
+    arguments: list[str], environment: dict[str, str], module: str = "trilith.cli"
+) -> None:
     """Be the command."""
     os.environ.clear()
     os.environ.update(environment)

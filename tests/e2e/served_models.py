@@ -11,7 +11,7 @@ from tests.e2e.jobs import job_text
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.client import PredictClient
 
@@ -34,10 +34,10 @@ def source_of(folder: Path, name: str, **changes: Any) -> ModelSource:
 
 
 def plan_of(source: ModelSource, folder: Path) -> Plan:
-    return resolve(parse_job(source.text, file=source.file, folder=folder))
+    return resolve_plan(parse_job(source.text, file=source.file, folder=folder))
 
 
-def learned(folder: Path, name: str, **changes: Any) -> ModelSource:
+def train_model(folder: Path, name: str, **changes: Any) -> ModelSource:
     """A job that has learned its stream."""
     source = source_of(folder, name, **changes)
     with LocalRun(plan_of(source, folder), clock=SystemClock(), serve=False) as run:
@@ -50,7 +50,7 @@ def is_ready(target: JobTarget, name: str) -> bool:
 
 
 @contextmanager
-def visited(addresses: tuple[str, ...]) -> Iterator[Counter[str]]:
+def background_requests(addresses: tuple[str, ...]) -> Iterator[Counter[str]]:
     """Somebody asks all the time: how often each model has answered. Raises what an answer did."""
     answers, errors, done = Counter[str](), list[Exception](), threading.Event()
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.conditions import until
 from trilith.base.clock import SystemClock
-from trilith.base.rpc.tokens import first_of
+from trilith.base.rpc.tokens import pick_internal_token
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job.warmup import warm_up
 from trilith.model.pipeline import Pipeline
@@ -38,7 +38,7 @@ def serving(plan: Plan, **options: Any) -> Iterator[LocalRun]:
         training.start()
         try:
             with PredictClient(
-                run.addresses, timeout_s=60.0, token=first_of(plan.serve.tokens)
+                run.addresses, timeout_s=60.0, token=pick_internal_token(plan.serve.tokens)
             ) as client:
                 until(lambda: client.get_model().ready, "the model is complete")
             yield run
@@ -47,7 +47,7 @@ def serving(plan: Plan, **options: Any) -> Iterator[LocalRun]:
             training.join()
 
 
-def answered_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
+def capture_scored_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
     """Return a list that collects every batch that a server scores from now on."""
     responded: list[Batch] = []
     predict_batch = Predictor.predict_batch
@@ -67,7 +67,7 @@ def answered_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
         return predict_batch(self, batch, wanted)
 
     def watch_candidates(model, candidates):
-        record(candidates.inputs().batch)
+        record(candidates.to_inputs().batch)
         return forward_candidates(model, candidates)
 
     patch.setattr(Pipeline, "forward_candidates", watch_candidates)

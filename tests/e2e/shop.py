@@ -11,7 +11,7 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.opening.checkpoint import open_checkpoint
-from trilith.job.planner import configure, resolve
+from trilith.job.planner import configure, resolve_plan
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request
 
@@ -24,7 +24,7 @@ BEFORE = {"name": "before", "kind": "history", "of": "item", "by": "user", "last
 FEATURES = [USER, ITEM, BRAND, PRICE, LOOK, BEFORE]
 
 
-def described(item: int) -> dict:
+def item_attributes(item: int) -> dict:
     look = np.random.default_rng(item).normal(size=3).round(3).tolist()
     return {"item": f"i{item}", "brand": f"b{item % 5}", "price": 1 + item % 40 / 4, "look": look}
 
@@ -33,7 +33,7 @@ def records(count: int = 1_500, items: int = ITEMS) -> list[dict]:
     """Half of the users like what looks one way, the others the other."""
     rng, found = np.random.default_rng(1), []
     for at in range(count):
-        user, item = int(rng.integers(12)), described(at * 7 % items)
+        user, item = int(rng.integers(12)), item_attributes(at * 7 % items)
         click = int(rng.random() < (0.8 if (item["look"][0] > 0) == user % 2 else 0.1))
         more = {
             "tags": "|".join(rng.choice([*"abcd"], rng.integers(3))),
@@ -69,12 +69,12 @@ def shop_job(folder, shown=None, **changes):
 
 def train(job, **options):
     """The digest of what was learned, and how it went."""
-    with LocalRun(resolve(load_job(job)), clock=ManualClock(), serve=False, **options) as run:
+    with LocalRun(resolve_plan(load_job(job)), clock=ManualClock(), serve=False, **options) as run:
         progress = run.run()
         return run.digest(), progress
 
 
-def stored(job):
+def open_job_store(job):
     """What a job's store has."""
     config = configure(load_job(job))
     return open_checkpoint(config, config.store_url, None, print)

@@ -10,16 +10,16 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.e2e.jobs import job_text, write_job
-from tests.e2e.test_closed_loop import LOOP, looping
+from tests.e2e.test_closed_loop import LOOP, running_loop
 from tests.e2e.test_http_loop import records_of, web_of
 from tests.web import DEADLINE_S, number_formats
 from trilith import Client
 from trilith.base.clock import SystemClock
-from trilith.base.rpc.tokens import first_of
+from trilith.base.rpc.tokens import pick_internal_token
 from trilith.cli.app import app
 from trilith.ingest.errors import AppendError, RecordsError
-from trilith.ingest.events_service.arrival import with_times
-from trilith.ingest.events_service.payload import columns_of
+from trilith.ingest.events_service.arrival import fill_missing_times
+from trilith.ingest.events_service.payload import dicts_to_batch
 from trilith.ingest.events_service.screening import check_stream, unusable_records
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
@@ -41,14 +41,14 @@ def plan_of(folder: Path, *, serves: bool = True, **sections: Any):
     return configure(job, follow=serves)
 
 
-def declaring(**keys: list[str]) -> dict[str, Any]:
+def with_events_keys(**keys: list[str]) -> dict[str, Any]:
     return {"events": {**LOOP["events"], **keys}}
 
 
-def screened(folder: Path, sections: dict[str, Any], stream: str, *objects: dict[str, Any]):
+def screen_stream(folder: Path, sections: dict[str, Any], stream: str, *objects: dict[str, Any]):
     """Return the warning about a stream, and the unusable records."""
     events = plan_of(folder, serves=False, **sections).events
-    records = with_times(columns_of(objects), NOW_US)
+    records = fill_missing_times(dicts_to_batch(objects), NOW_US)
     warning = check_stream(stream, records, events.rules, events.folder)
     return warning, unusable_records(stream, records, events.rules, NOW_US)
 
@@ -84,7 +84,7 @@ def test_job_does_not_serve_if_its_feedback_never_reaches_training(
     with pytest.raises(JobFileError, match=message):
         plan_of(tmp_path, **sections)
     plan_of(tmp_path, serves=False, **sections)
-    plan_of(tmp_path, **sections, **declaring(other_streams=[declared]))
+    plan_of(tmp_path, **sections, **with_events_keys(other_streams=[declared]))
 
 
 def test_feedback_without_a_join_fails_until_another_job_has_joined(tmp_path: Path) -> None:
@@ -92,12 +92,12 @@ def test_feedback_without_a_join_fails_until_another_job_has_joined(tmp_path: Pa
     result = CliRunner().invoke(app, ["job", "validate", str(tmp_path / "job.yaml")])
     assert (result.exit_code, "feedback is rejected" in result.output) == (0, True)
     with pytest.raises(RecordsError, match="but no join"):
-        screened(tmp_path, {"join": None}, "actions", CLICK)
-    assert screened(tmp_path, {"join": None}, "impressions", CLICK | EVENT) == ("", [])
-    declared = {"join": None, **declaring(other_streams=["impressions"])}
-    assert screened(tmp_path, declared, "actions", CLICK) == ("", [])
+        screen_stream(tmp_path, {"join": None}, "actions", CLICK)
+    assert screen_stream(tmp_path, {"join": None}, "impressions", CLICK | EVENT) == ("", [])
+    declared = {"join": None, **with_events_keys(other_streams=["impressions"])}
+    assert screen_stream(tmp_path, declared, "actions", CLICK) == ("", [])
     (tmp_path / "events" / ".joined" / "examples").mkdir(parents=True)
-    assert screened(tmp_path, {"join": None}, "actions", CLICK) == ("", [])
+    assert screen_stream(tmp_path, {"join": None}, "actions", CLICK) == ("", [])
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ def test_feedback_without_a_join_fails_until_another_job_has_joined(tmp_path: Pa
 def test_only_the_unusable_record_is_flagged(
     tmp_path: Path, sections, stream, good, changes, message
 ) -> None:
-    _, found = screened(tmp_path, sections, stream, good, good | changes, good)
+    _, found = screen_stream(tmp_path, sections, stream, good, good | changes, good)
     assert message in found[0].reason
     assert {tuple(problem.rows) for problem in found} == {(False, True, False)}
 
@@ -161,8 +161,8 @@ def test_only_the_unusable_record_is_flagged(
         ({}, "actions", {"request_id": "r", "action": "shown_items", "items": []}),
         ({}, "actions", {**CLICK, "event_ts_us": 5_000_000}),
         ({"serve": None}, "actions", {"request_id": "r", "action": "click"}),
-        (declaring(other_actions=["share"]), "actions", {"action": "share"}),
-        ({**DIRECT, **declaring(other_streams=["clicks2"])}, "clicks2", EVENT),
+        (with_events_keys(other_actions=["share"]), "actions", {"action": "share"}),
+        ({**DIRECT, **with_events_keys(other_streams=["clicks2"])}, "clicks2", EVENT),
         (DIRECT, "clicks", {"click": 1}),
         (
             {**DIRECT, "event_time": {"column": "event_ts_us", "unit": "ms"}},
@@ -181,7 +181,7 @@ def test_only_the_unusable_record_is_flagged(
     ],
 )
 def test_a_usable_record_is_accepted(tmp_path: Path, sections, stream, record) -> None:
-    assert screened(tmp_path, sections, stream, record) == ("", [])
+    assert screen_stream(tmp_path, sections, stream, record) == ("", [])
 
 
 @pytest.mark.parametrize(
@@ -203,14 +203,15 @@ def test_records_for_the_wrong_stream_are_rejected(
     tmp_path: Path, sections, stream, record, message
 ) -> None:
     with pytest.raises(RecordsError, match=message):
-        screened(tmp_path, sections, stream, record)
+        screen_stream(tmp_path, sections, stream, record)
 
 
 def test_an_unrelated_or_existing_stream_gets_a_warning(tmp_path: Path) -> None:
     (tmp_path / "events" / "views").mkdir(parents=True)
     for stream, record in (("orders", {"n": 1}), ("views", EVENT)):
         assert (
-            f"does not train on stream '{stream}'" in screened(tmp_path, DIRECT, stream, record)[0]
+            f"does not train on stream '{stream}'"
+            in screen_stream(tmp_path, DIRECT, stream, record)[0]
         )
 
 
@@ -218,7 +219,7 @@ def test_an_unrelated_or_existing_stream_gets_a_warning(tmp_path: Path) -> None:
 def loop(tmp_path_factory):
     folder = tmp_path_factory.mktemp("loop")
     serve = {**LOOP["serve"], "http": "127.0.0.1:0", "recommend": {"item": "item"}}
-    with looping(folder, serve=serve) as (run, _):
+    with running_loop(folder, serve=serve) as (run, _):
         yield run, web_of(run), folder / "events"
 
 
@@ -257,12 +258,12 @@ def test_feedback_with_go_zero_values_defaults_to_a_click_at_arrival_time(loop) 
     _, web, events = loop
     before_us = SystemClock().now_us()
     body = {"RequestID": "go", "Item": 12.0, "Action": "", "Value": None, "EventTsUs": 0}
-    assert web.unchecked("/v1/feedback", body).body == {"records": 1, "is_repeated": False}
+    assert web.send_unchecked("/v1/feedback", body).body == {"records": 1, "is_repeated": False}
     [stored] = [record for record in records_of(events / "actions") if record["request_id"] == "go"]
     assert stored.pop("event_ts_us") >= before_us
     assert str(stored.pop("item")) == "12"  # a string if it is read together with others
     assert stored == {"request_id": "go", "action": "click", "value": 1}
-    assert "finite" in web.unchecked("/v1/feedback", {**CLICK, "value": math.nan}).error[2]
+    assert "finite" in web.send_unchecked("/v1/feedback", {**CLICK, "value": math.nan}).error[2]
     assert set(number_formats(web.document["components"])) == {"int64", "double"}
 
 
@@ -275,7 +276,7 @@ def test_a_forwarded_event_needs_a_token(loop) -> None:
 @pytest.mark.system
 def test_a_call_fails_if_none_of_its_events_is_usable(tmp_path: Path) -> None:
     serve = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0"}
-    with looping(tmp_path, **{**DIRECT, "serve": serve}) as (run, wait_learned):
+    with running_loop(tmp_path, **{**DIRECT, "serve": serve}) as (run, wait_learned):
         web, path = web_of(run), "/v1/events/clicks"
         for body, message in (
             ({"batch": [EVENT] * 3}, "not an object that wraps them"),
@@ -300,8 +301,11 @@ PAGE_TOKEN = {"file": "page.token", "feedback_only": True}
 @pytest.mark.parametrize(
     ("sections", "message"),
     [
-        (declaring(tokens=[PAGE_TOKEN]), "needs a token without feedback_only"),
-        (DIRECT | declaring(tokens=[PAGE_TOKEN, {"file": "a"}]), "the job takes no feedback"),
+        (with_events_keys(tokens=[PAGE_TOKEN]), "needs a token without feedback_only"),
+        (
+            DIRECT | with_events_keys(tokens=[PAGE_TOKEN, {"file": "a"}]),
+            "the job takes no feedback",
+        ),
         ({"serve": {"tokens": [PAGE_TOKEN]}}, "move the token to events.tokens"),
         ({"serve": {"tokens": [{"file": "a"}], "origins": ["https://a.test"]}}, "remove origins"),
         ({"serve": {"origins": ["https://a.test/"]}}, "origins"),
@@ -314,8 +318,10 @@ def test_invalid_access_settings_are_rejected(tmp_path: Path, sections, message)
 
 
 def test_the_job_never_uses_a_feedback_token_itself(tmp_path: Path) -> None:
-    plan = plan_of(tmp_path, **declaring(tokens=[PAGE_TOKEN, {"file": "a", "calls_per_s": 9}]))
-    assert first_of(plan.events.tokens) == tmp_path / "a"
+    plan = plan_of(
+        tmp_path, **with_events_keys(tokens=[PAGE_TOKEN, {"file": "a", "calls_per_s": 9}])
+    )
+    assert pick_internal_token(plan.events.tokens) == tmp_path / "a"
 
 
 def test_allowed_origins_are_passed_to_the_server(tmp_path: Path) -> None:

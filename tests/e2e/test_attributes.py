@@ -9,14 +9,14 @@ import pytest
 
 from tests.conditions import until
 from tests.e2e.jobs import job_text
-from tests.e2e.serving import answered_batches, serving
+from tests.e2e.serving import capture_scored_batches, serving
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
-from trilith.model.fids import fid
+from trilith.job.planner import resolve_plan
+from trilith.model.fids import make_fid
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def stream(records: int = 900) -> list[tuple[int, Said]]:
     return found
 
 
-def written(folder: Path, shown: list[tuple[int, Said]], **changes: Any) -> Plan:
+def write_plan(folder: Path, shown: list[tuple[int, Said]], **changes: Any) -> Plan:
     lines = ["ts,user,item,brand,price,weight,clicked"]
     for at, (item, said) in enumerate(shown):
         own = ",".join("" if value is None else str(value) for value in said)
@@ -75,7 +75,7 @@ def written(folder: Path, shown: list[tuple[int, Said]], **changes: Any) -> Plan
         "features": FEATURES,
         **changes,
     }
-    return resolve(parse_job(job_text(**settings)))
+    return resolve_plan(parse_job(job_text(**settings)))
 
 
 def replayed(shown: list[tuple[int, Said]]) -> tuple[list[Said], dict[int, Said]]:
@@ -90,12 +90,12 @@ def replayed(shown: list[tuple[int, Said]]) -> tuple[list[Said], dict[int, Said]
     return seen, known
 
 
-def said_in(batch: Batch) -> list[Said]:
+def attributes_in(batch: Batch) -> list[Said]:
     brands = batch.columns["brand"].fids
     price, weight = batch.dense[:, 0].tolist(), (2 * batch.dense[:, 1]).tolist()
-    missing = fid(3, None)
+    missing = make_fid(3, None)
     return [
-        (None if brand == missing else brand - fid(3, 0), None if np.isnan(p) else p, w)
+        (None if brand == missing else brand - make_fid(3, 0), None if np.isnan(p) else p, w)
         for brand, p, w in zip(brands.tolist(), price, weight, strict=True)
     ]
 
@@ -121,7 +121,7 @@ def test_examples_get_the_latest_attributes_of_their_item(
 
     def observe(records: MicroBatch, batch: Batch, probabilities: F32) -> None:
         del probabilities
-        own = said_in(batch)
+        own = attributes_in(batch)
         seen.extend(own)
         users, both = batch.columns["user"].fids.tolist(), batch.columns["both"].fids.tolist()
         for user, said, cross in zip(users, own, both, strict=True):
@@ -129,7 +129,7 @@ def test_examples_get_the_latest_attributes_of_their_item(
         assert len(records.places) == len(own)
 
     shown = stream()
-    plan = written(tmp_path, shown, **changes)
+    plan = write_plan(tmp_path, shown, **changes)
     with LocalRun(plan, clock=ManualClock(), serve=False, on_batch=observe) as run:
         run.run()
     assert seen == expected(replayed(shown)[0])
@@ -140,9 +140,12 @@ def test_attribute_does_not_expire_while_its_item_is_seen(tmp_path: Path) -> Non
     said, seen = (7, 2.0, 3.0), []
     shown = [(1, said), (2, said), *[(1, NOTHING)] * 100, (2, NOTHING)]
     features = [FEATURES[0], {**FEATURES[1], "ttl": "1m"}, *FEATURES[2:]]
-    plan = written(tmp_path, shown, features=features, train={"batch_size": 5})
+    plan = write_plan(tmp_path, shown, features=features, train={"batch_size": 5})
     with LocalRun(
-        plan, clock=ManualClock(), serve=False, on_batch=lambda *of: seen.extend(said_in(of[1]))
+        plan,
+        clock=ManualClock(),
+        serve=False,
+        on_batch=lambda *of: seen.extend(attributes_in(of[1])),
     ) as run:
         run.run()
     assert seen == expected([said] * 102 + [NOTHING])
@@ -151,15 +154,15 @@ def test_attribute_does_not_expire_while_its_item_is_seen(tmp_path: Path) -> Non
 def test_request_gets_the_latest_attributes_unless_it_overrides_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    responded = answered_batches(monkeypatch)
+    responded = capture_scored_batches(monkeypatch)
     shown = stream()
     known = replayed(shown)[1]
-    plan = written(tmp_path, shown, model=DEEP, train={"batch_size": 50, "shards": 2})
+    plan = write_plan(tmp_path, shown, model=DEEP, train={"batch_size": 50, "shards": 2})
     with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
 
         def respond(**says: Any) -> list[Said]:
             client.predict({"user": 1, **says}, [{"item": item} for item in (*known, 77)])
-            return said_in(responded[-1])
+            return attributes_in(responded[-1])
 
         final = expected([*known.values(), NOTHING])
         until(lambda: respond() == final, "all that was said is known")
@@ -189,5 +192,5 @@ def test_invalid_attribute_settings_are_rejected_with_a_clear_message(
     tmp_path: Path, changes: dict[str, Any], says: str
 ) -> None:
     with pytest.raises(JobFileError) as rejected:
-        written(tmp_path, stream(1), **changes)
+        write_plan(tmp_path, stream(1), **changes)
     assert says in str(rejected.value)

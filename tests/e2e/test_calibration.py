@@ -15,7 +15,7 @@ from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.checkpoint import open_checkpoint
-from trilith.job.planner import configure, resolve
+from trilith.job.planner import configure, resolve_plan
 from trilith.model.stages.platt import SCALING
 from trilith.serving.predict.query import Query
 
@@ -44,7 +44,7 @@ def test_calibration_is_trained_and_served_with_the_weights(tmp_path: Path, grai
                 store={"url": str(tmp_path / store)},
                 train={"grain": grain, "batch_size": 500, "max_examples": most},
             )
-            with LocalRun(resolve(parse_job(text)), clock=SystemClock(), serve=False) as run:
+            with LocalRun(resolve_plan(parse_job(text)), clock=SystemClock(), serve=False) as run:
                 run.run(threading.Event())
                 digest = run.digest()
         return digest
@@ -84,4 +84,4 @@ def test_calibration_is_trained_and_served_with_the_weights(tmp_path: Path, grai
 )
 def test_invalid_calibration_is_rejected(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(JobFileError, match=said):
-        resolve(parse_job(job_text(features=FEATURES, **changes)))
+        resolve_plan(parse_job(job_text(features=FEATURES, **changes)))

@@ -8,16 +8,16 @@ import pytest
 import trilith
 from tests.conditions import until
 from tests.e2e.exported import export, exported_predict
-from tests.e2e.shop import FIRST_S, ITEM, LOOK, PRICE, USER, query, shop_job, stored, train
+from tests.e2e.shop import FIRST_S, ITEM, LOOK, PRICE, USER, open_job_store, query, shop_job, train
 from trilith.base.clock import SystemClock
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.features.entries import identities
 from trilith.serving.predict.query import QueryRules
 from trilith.serving.recommend.messages import Between, Not, recommend_request
-from trilith.serving.recommend.recommender import recommender_of
-from trilith.serving.recommend.request_rules import context_of
+from trilith.serving.recommend.recommender import build_recommender
+from trilith.serving.recommend.request_rules import context_query
 
 pytestmark = pytest.mark.system
 
@@ -57,20 +57,20 @@ def clicks(count=60, items=20):
     ]
 
 
-def served(folder, records, **changes):
+def train_and_serve(folder, records, **changes):
     """Train, and return the progress and a function that recommends from the store."""
     job = shop_job(folder, timed(records), **{"features": FEATURES, "serve": SERVE, **changes})
-    progress, predictor = train(job)[1], stored(job).predictor(SystemClock())
-    settings = resolve(load_job(job)).serve.recommend
-    recommender = recommender_of(predictor, settings, SystemClock(), 1_000)
+    progress, predictor = train(job)[1], open_job_store(job).predictor(SystemClock())
+    settings = resolve_plan(load_job(job)).serve.recommend
+    recommender = build_recommender(predictor, settings, SystemClock(), 1_000)
     keeper = recommender.keeper
-    keeper.look()
+    keeper.scan_changes()
     while keeper.catch_up():
         pass
 
     def recommend(k=100, user="new", **where):
         request = recommend_request({"user": user}, k, where, None)
-        context = context_of(request, QueryRules(predictor.fields, 1_000), FIRST_S * 10**6)
+        context = context_query(request, QueryRules(predictor.fields, 1_000), FIRST_S * 10**6)
         return recommender.recommend(request, context).items
 
     return progress, recommend
@@ -88,7 +88,7 @@ def test_updates_add_change_withdraw_and_restore_items(tmp_path, kind) -> None:
     ]
     # Later examples do not repeat the attributes, but drawn negatives do.
     later = [{"user": 1, "item": f"i{at % 20}", "click": 1} for at in range(40)]
-    progress, recommend = served(tmp_path, clicks() + updates + later, **KINDS[kind])
+    progress, recommend = train_and_serve(tmp_path, clicks() + updates + later, **KINDS[kind])
     assert (progress.catalog_updates, progress.quarantined) == (6, {})
     assert {*recommend()} == {"lamp", *(f"i{at}" for at in range(20) if at != 1)}
     assert {*recommend(tags="sale")} == {"lamp", "i3", *(f"i{at}" for at in range(7, 20, 2))}
@@ -100,7 +100,9 @@ def test_updates_add_change_withdraw_and_restore_items(tmp_path, kind) -> None:
 def test_selective_filter_finds_items_that_no_candidate_source_proposes(tmp_path) -> None:
     rare = [{"item": f"r{at}", "tags": ["rare"], "price": at % 2} for at in range(30)]
     serve = {"recommend": {"item": "item", "available": "price"}}
-    _, recommend = served(tmp_path, rare + clicks(900, 600), **KINDS["recommender"], serve=serve)
+    _, recommend = train_and_serve(
+        tmp_path, rare + clicks(900, 600), **KINDS["recommender"], serve=serve
+    )
     assert {*recommend(20, tags="rare")} == {f"r{at}" for at in range(1, 30, 2)}
     assert len(recommend(10, tags="rare")) == 10
 
@@ -119,13 +121,13 @@ def test_catalog_updates_do_not_train_and_invalid_ones_are_quarantined(tmp_path)
         (folder := tmp_path / name).mkdir()
         records = timed([{**record, "look": [1, 0, 0]} for record in clicks(100)] + more)
         job = shop_job(folder, records, features=[*FEATURES, LOOK], serve=SERVE)
-        progress, predictor = train(job)[1], stored(job).predictor(SystemClock())
+        progress, predictor = train(job)[1], open_job_store(job).predictor(SystemClock())
         whole = [{**record, "look": [1, 0, 0], "user": None} for record in clicks(5)]
         found.append(predictor.predict(query(predictor, {"user": 1}, whole)).probabilities)
     np.testing.assert_array_equal(*found)
     assert (progress.examples, progress.catalog_updates) == (100, 3)
     assert sorted(progress.quarantined.values()) == [1, 1, 1, 2]
-    batch = predictor.batch_of(query(predictor, {}, [{"item": "i2"}]))
+    batch = predictor.build_batch(query(predictor, {}, [{"item": "i2"}]))
     assert batch.dense[0, predictor.spec.layout.spans["look"]].tolist() == [0, 1, 0]
 
 
@@ -144,7 +146,7 @@ def test_lists_are_filled_in_and_logged_as_served(tmp_path) -> None:
     tags, both = (batches[0].columns[name] for name in ("tags", "both"))
     assert identities(tags.fids).tolist() == [1, 2, 1, 2, 3, 7, 8]
     assert tags.lengths.tolist() == both.lengths.tolist() == [2, 2, 1, 0, 2]
-    predictor = stored(job).predictor(SystemClock())
+    predictor = open_job_store(job).predictor(SystemClock())
     found = predictor.predict(query(predictor, {}, [{"item": "a"}, {"item": "a", "tags": [5]}]))
     assert found.known.columns()["tags as served"].to_pylist() == [[3], [5]]
     assert export(job, "--format", "onnx", "--job", job).exit_code == 0
@@ -155,7 +157,7 @@ def test_lists_are_filled_in_and_logged_as_served(tmp_path) -> None:
 def test_repeats_do_not_evict_other_items_from_the_exclusion_list(tmp_path) -> None:
     had = [{"user": "ada", "item": f"i{at}", "click": 1} for at in (0, 1, 2, 3, *[4] * 9)]
     history = {"name": "read", "kind": "history", "of": "item", "by": "user", "last": 4}
-    _, recommend = served(tmp_path, clicks() + had, features=[*FEATURES, history])
+    _, recommend = train_and_serve(tmp_path, clicks() + had, features=[*FEATURES, history])
     assert {*recommend(user="ada")} == {f"i{at}" for at in (0, *range(5, 20))}
 
 
@@ -165,7 +167,7 @@ def test_sampled_negatives_keep_popular_items_on_top(tmp_path) -> None:
         rng.random(1_500) < 0.5, rng.integers(3, size=1_500), rng.integers(60, size=1_500)
     )
     records = [{"user": at, "item": item} for at, item in enumerate(items.tolist())]
-    _, recommend = served(
+    _, recommend = train_and_serve(
         tmp_path,
         records,
         features=[USER, ITEM],
@@ -179,7 +181,7 @@ def test_sampled_negatives_keep_popular_items_on_top(tmp_path) -> None:
 def test_available_setting_must_name_a_single_valued_attribute(tmp_path) -> None:
     serve = {"recommend": {"item": "item", "available": "tags"}}
     with pytest.raises(JobFileError, match="allowed: stock, price"):
-        resolve(load_job(shop_job(tmp_path, timed(clicks()), features=FEATURES, serve=serve)))
+        resolve_plan(load_job(shop_job(tmp_path, timed(clicks()), features=FEATURES, serve=serve)))
 
 
 def test_closed_loop_accepts_catalog_updates_among_its_actions(tmp_path) -> None:

@@ -12,23 +12,23 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.cluster.fleet.counting import newest
-from tests.cluster.fleet.local.operated import caught_up
+from tests.cluster.fleet.local.operated import wait_for_replicas
 from tests.conditions import until
 from tests.e2e.jobs import TORCH, job_text, write_job
 from tests.e2e.serving import serving
 from tests.faults.closed_loop import records
 from tests.ingest.kafka.broker import broker, make_topic, produce
-from tests.more import more
+from tests.more import extra_cases
 from trilith import Client
 from trilith.base.clock import SystemClock
-from trilith.cluster.coordinator.stream_state import metrics_of
+from trilith.cluster.coordinator.stream_state import restore_metrics
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.serving.client import PredictClient
 from trilith.worker.metrics.progress import RunProgress
-from trilith.worker.state import state_in
+from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -53,9 +53,9 @@ TWO: list[dict[str, Any]] = [{"item_id": 1}, {"item_id": 2}]
 
 
 @contextmanager
-def looping(folder: Path, **sections: Any) -> Iterator[tuple[LocalRun, Callable[[int], None]]]:
+def running_loop(folder: Path, **sections: Any) -> Iterator[tuple[LocalRun, Callable[[int], None]]]:
     """A job that serves and learns; and what waits until it has learned so many examples."""
-    plan = resolve(load_job(write_job(folder, **{**LOOP, **sections})), follow=True)
+    plan = resolve_plan(load_job(write_job(folder, **{**LOOP, **sections})), follow=True)
     progress = list[RunProgress]()
 
     def wait_learned(examples: int) -> None:
@@ -66,11 +66,11 @@ def looping(folder: Path, **sections: Any) -> Iterator[tuple[LocalRun, Callable[
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("model", [{"kind": "logistic"}, *more([TORCH])], ids=str)
+@pytest.mark.parametrize("model", [{"kind": "logistic"}, *extra_cases([TORCH])], ids=str)
 def test_model_learns_from_its_own_impressions(tmp_path: Path, model) -> None:
     """Users click on item 1 whenever they see it, and on nothing else."""
     shown, rng, pause, clock = 0, random.Random(1), threading.Event(), SystemClock()  # noqa: S311
-    with looping(tmp_path, model=model) as (run, wait_learned):
+    with running_loop(tmp_path, model=model) as (run, wait_learned):
         assert run.events_address is not None
         with (
             PredictClient(run.addresses, timeout_s=60.0) as predict,
@@ -91,7 +91,7 @@ def test_model_learns_from_its_own_impressions(tmp_path: Path, model) -> None:
             events.flush()
             wait_learned(shown)
             assert run.progress().examples == shown
-            caught_up(run)
+            wait_for_replicas(run)
             [liked, other] = predict.predict({"user_id": 7}, TWO).probabilities
     assert liked > 0.5 > 0.2 > other
 
@@ -103,7 +103,7 @@ def test_several_workers_train_once_on_each_used_response(tmp_path: Path) -> Non
     for workers in (1, 3, 2):
         train = {"workers": workers}
         with (
-            looping(tmp_path, train=train, store={"url": "kept"}) as (run, wait_learned),
+            running_loop(tmp_path, train=train, store={"url": "kept"}) as (run, wait_learned),
             Client(run.addresses, run.events_address, timeout_s=60.0) as client,
         ):
             for number in range(60):
@@ -116,7 +116,7 @@ def test_several_workers_train_once_on_each_used_response(tmp_path: Path) -> Non
                 client.flush()
                 client.predict({"user_id": 7}, TWO, request_id=request_id, event_ts_us=now_us)
             wait_learned(used)
-            owned = run.coordinator.job.ownership.owned()
+            owned = run.coordinator.job.ownership.partition_owners()
     assert sorted(Counter(owned.values()).values()) == [1, 2]
     job = tmp_path / "job.yaml"
     examples = records(job, "examples")
@@ -124,16 +124,16 @@ def test_several_workers_train_once_on_each_used_response(tmp_path: Path) -> Non
         (1, 1): 162,
         (2, 0): 162,
     }
-    plan, manifest = resolve(load_job(job)), newest(tmp_path)
+    plan, manifest = resolve_plan(load_job(job)), newest(tmp_path)
     assert manifest.positions == {name: plan.source.records(name) for name in owned}
     assert all(manifest.positions.values())
-    assert state_in(manifest).examples == used == len(examples)
-    earned = metrics_of(state_in(manifest), plan.train.metrics).earnings.total()
+    assert read_worker_state(manifest).examples == used == len(examples)
+    earned = restore_metrics(read_worker_state(manifest), plan.train.metrics).earnings.total()
     assert (earned.requests, earned.clicks) == (162, 162)
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("workers", [1, *more([2])])
+@pytest.mark.parametrize("workers", [1, *extra_cases([2])])
 def test_closed_loop_works_over_kafka(tmp_path: Path, workers: int) -> None:
     """What is shown, clicked and learned from are topics; a click is a message of whoever has it."""
     pytest.importorskip("confluent_kafka")
@@ -143,7 +143,7 @@ def test_closed_loop_works_over_kafka(tmp_path: Path, workers: int) -> None:
         source = {"format": "kafka", "servers": servers, "topic": "examples"}
         join = {**LOOP["join"], "kafka": {"servers": servers}}
         with (
-            looping(
+            running_loop(
                 tmp_path, events=None, source=source, join=join, train={"workers": workers}
             ) as (run, wait_learned),
             PredictClient(run.addresses, timeout_s=60.0) as predict,
@@ -164,7 +164,7 @@ def test_closed_loop_works_over_kafka(tmp_path: Path, workers: int) -> None:
             wait_learned(100)
             assert run.progress().examples == 100
             assert run.progress().loop["loop_clicks_per_request"] == 1
-            caught_up(run)
+            wait_for_replicas(run)
             [liked, other] = predict.predict({"user_id": 7}, TWO).probabilities
     assert liked > 0.5 > other
 
@@ -184,4 +184,4 @@ def test_misconfigured_closed_loop_is_rejected(
 ) -> None:
     text = job_text(**{**LOOP, **sections})
     with pytest.raises(JobFileError, match=message):
-        resolve(parse_job(text, file="job.yaml", folder=tmp_path), follow=True)
+        resolve_plan(parse_job(text, file="job.yaml", folder=tmp_path), follow=True)

@@ -9,20 +9,20 @@ import numpy as np
 import pytest
 
 from tests.conditions import until
-from tests.e2e.counted import counted
+from tests.e2e.counted import total_views_and_clicks
 from tests.e2e.jobs import TORCH, write_job
-from tests.e2e.serving import answered_batches, serving
-from tests.e2e.test_closed_loop import LOOP, looping
-from tests.more import more
+from tests.e2e.serving import capture_scored_batches, serving
+from tests.e2e.test_closed_loop import LOOP, running_loop
+from tests.more import extra_cases
 from tests.seeds import seed_of
 from trilith.api.client import Client
 from trilith.base.clock import SystemClock
 from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job
-from trilith.job.planner import resolve
-from trilith.model.assembly.assemble import concatenated, select
-from trilith.model.fids import fid
+from trilith.job.planner import resolve_plan
+from trilith.model.assembly.assemble import concat_batches, select_rows
+from trilith.model.fids import make_fid
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.predictor import Predictor
 from trilith.worker import learner_factory
@@ -54,7 +54,7 @@ class Watched:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._learner, name)
 
-    def offer(self, ready: Ready) -> None:
+    def enqueue(self, ready: Ready) -> None:
         records, batch = ready.prepared.records.columns, ready.prepared.batch
         if batch.size and records.num_columns:  # none: it is made up to warm up
             requests, items = (
@@ -65,14 +65,14 @@ class Watched:
                 key: row.tobytes()
                 for key, row in zip(zip(requests, items, strict=True), own, strict=True)
             }
-        self._learner.offer(ready)
+        self._learner.enqueue(ready)
 
 
 def test_served_statistics_are_logged_and_trained_on_bit_for_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng, clock, pause = np.random.default_rng(seed_of()), SystemClock(), threading.Event()
-    names, responded = list[str](), answered_batches(monkeypatch)
+    names, responded = list[str](), capture_scored_batches(monkeypatch)
     served, learned = Bits(), Bits()
 
     def counting(
@@ -83,7 +83,7 @@ def test_served_statistics_are_logged_and_trained_on_bit_for_bit(
 
     monkeypatch.setattr(learner_factory, "EnrichingLearner", counting)
     serve = {**LOOP["serve"], "impressions": {"item": "item_id", "top": SHOWN}}
-    with looping(tmp_path, statistics="auto", serve=serve) as (run, wait_learned):
+    with running_loop(tmp_path, statistics="auto", serve=serve) as (run, wait_learned):
         assert run.events_address is not None
         with (
             PredictClient(run.addresses, timeout_s=60.0) as predict,
@@ -142,7 +142,7 @@ def test_impressions_and_actions_are_counted_before_the_example_is_due(
 
     monkeypatch.setattr(Predictor, "predict_features", watch)
     join = {"labels": {"click": {"window": "1h"}}}
-    with looping(tmp_path, statistics="auto", join=join) as (run, _):
+    with running_loop(tmp_path, statistics="auto", join=join) as (run, _):
         assert run.events_address is not None
         with (
             PredictClient(run.addresses, timeout_s=60.0) as predict,
@@ -154,7 +154,7 @@ def test_impressions_and_actions_are_counted_before_the_example_is_due(
                     click = {"request_id": response.request_id, "item": 2, "action": "click"}
                     events.append("actions", click)
             events.flush()
-            until(lambda: counted(predictors[-1]) == (20, 10), "all is counted")
+            until(lambda: total_views_and_clicks(predictors[-1]) == (20, 10), "all is counted")
             assert run.progress().examples == 0
             # The next request is told.
             predict.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 2}])
@@ -166,14 +166,14 @@ def test_late_action_keeps_its_time_and_the_hour_feature_of_its_impression(
 ):
     hour_us, counted_batches = 3_600_000_000, []
     shown_us = SystemClock().now_us() - 3 * hour_us
-    with_counters = preparation._with_counters
+    with_counters = preparation._add_count_only_records
 
     def watch(*given):
         found = with_counters(*given)
         counted_batches.append(found.batch)
         return found
 
-    monkeypatch.setattr(preparation, "_with_counters", watch)
+    monkeypatch.setattr(preparation, "_add_count_only_records", watch)
     keys = {
         "features": [{"name": "hour", "kind": "hour_of_day"}],
         "event_time": {"column": time, "unit": "us"},
@@ -181,12 +181,12 @@ def test_late_action_keeps_its_time_and_the_hour_feature_of_its_impression(
         "join": {"labels": {"click": {"window": "1d"}}},
         "serve": {**LOOP["serve"], "impressions": {}},
     }
-    with looping(tmp_path, **keys) as (run, _), EventsClient(run.events_address) as events:
+    with running_loop(tmp_path, **keys) as (run, _), EventsClient(run.events_address) as events:
         key = {"request_id": "r", "item": 1}
         events.append("impressions", {**key, "event_ts_us": shown_us, "ts": shown_us})
         events.append("actions", {**key, "action": "click", "event_ts_us": shown_us + hour_us})
         until(lambda: sum(batch.size for batch in counted_batches) == 2, "both events are counted")
-    both = concatenated(counted_batches)
+    both = concat_batches(counted_batches)
     assert both.labels.tolist() == [0, 1]
     assert both.event_ts_us.tolist() == [shown_us, shown_us + hour_us]
     assert len(set(both.columns["hour"].fids)) == 1
@@ -204,15 +204,15 @@ REMEMBERED = [
 
 
 def inputs_of(batch, row):
-    example = select(batch, np.array([row]))
+    example = select_rows(batch, np.array([row]))
     return {
         name: own.fids.tolist() for name, own in example.columns.items()
     }, example.dense.tobytes()
 
 
-@pytest.mark.parametrize("model", [{"kind": "fm", "dim": 2}, *more([TORCH])], ids=str)
+@pytest.mark.parametrize("model", [{"kind": "fm", "dim": 2}, *extra_cases([TORCH])], ids=str)
 def test_training_uses_histories_and_attributes_as_served(tmp_path, monkeypatch, model):
-    rng, responded = np.random.default_rng(seed_of()), answered_batches(monkeypatch)
+    rng, responded = np.random.default_rng(seed_of()), capture_scored_batches(monkeypatch)
     served, learned = {}, {}
 
     def observe(records, batch, _):
@@ -221,7 +221,7 @@ def test_training_uses_histories_and_attributes_as_served(tmp_path, monkeypatch,
 
     job = write_job(tmp_path, **LOOP, features=REMEMBERED, model=model)
     with (
-        serving(resolve(load_job(job), follow=True), on_batch=observe) as run,
+        serving(resolve_plan(load_job(job), follow=True), on_batch=observe) as run,
         Client(run.addresses, run.events_address, timeout_s=60.0) as client,
     ):
 
@@ -245,9 +245,9 @@ def test_training_uses_histories_and_attributes_as_served(tmp_path, monkeypatch,
 
 
 def test_a_click_is_in_the_history_before_its_example_is_due(tmp_path, monkeypatch):
-    responded, join = answered_batches(monkeypatch), {"labels": {"click": {"window": "1h"}}}
+    responded, join = capture_scored_batches(monkeypatch), {"labels": {"click": {"window": "1h"}}}
     with (
-        looping(tmp_path, features=REMEMBERED, join=join) as (run, _),
+        running_loop(tmp_path, features=REMEMBERED, join=join) as (run, _),
         Client(run.addresses, run.events_address, timeout_s=60.0) as client,
     ):
         first = client.predict({"user_id": 1}, [{"item_id": 5, "price": 2}])
@@ -262,5 +262,5 @@ def test_a_click_is_in_the_history_before_its_example_is_due(tmp_path, monkeypat
                 :, :1
             ].tolist()
 
-        until(lambda: known() == ([fid(2, 5)], [[1.0]]), "the click and the price are known")
+        until(lambda: known() == ([make_fid(2, 5)], [[1.0]]), "the click and the price are known")
         assert run.progress().examples == 0

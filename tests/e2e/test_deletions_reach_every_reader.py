@@ -17,7 +17,7 @@ from trilith.ps.optimizers import AdaGrad
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.compaction import compact
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.manifest import Manifest, ShardChain
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
@@ -63,7 +63,7 @@ class Story:
         return Manifest(
             at=cursors[-1],
             model="m",
-            description=describe([SPEC]),
+            description=describe_model([SPEC]),
             shards=(chain,),
             positions=self.blocks[-1].positions,
             event_ts_us=self.blocks[-1].event_ts_us,
@@ -113,7 +113,7 @@ def replica_from_a_base(story: Story) -> Callable[[U64], int]:
     return lambda fids: fids.size - reader.read({"t": fids}).unknown["t"]
 
 
-def _held(shard: Shard) -> Callable[[U64], int]:
+def _row_counter(shard: Shard) -> Callable[[U64], int]:
     return lambda fids: int(shard.table("t").contains(fids).sum())
 
 
@@ -122,14 +122,14 @@ def standby(story: Story) -> Callable[[U64], int]:
     for block in story.blocks:
         follower.apply(block)
     follower.promote(1)
-    return _held(follower)
+    return _row_counter(follower)
 
 
 def standby_of_merged_epochs(story: Story) -> Callable[[U64], int]:
     follower = Shard(SPEC)
     follower.apply(story.blocks[0])
     follower.apply(merge_blocks(story.blocks[1:]))
-    return _held(follower)
+    return _row_counter(follower)
 
 
 def _saved(story: Story, folder: Path) -> Location:
@@ -148,14 +148,14 @@ def test_every_reader_drops_deleted_rows_and_keeps_the_rest(story: Story, tmp_pa
     from_base = restore_shards(location, compacted, [SPEC])[0]
     three = restore_shards(location, manifest, [replace(SPEC, shard=n) for n in range(3)])
     readers: dict[str, Callable[[U64], int]] = {
-        "the shard": _held(story.shard),
+        "the shard": _row_counter(story.shard),
         "replica": replica(story),
         "replica from a base": replica_from_a_base(story),
         "standby": standby(story),
         "standby of merged epochs": standby_of_merged_epochs(story),
-        "restored": _held(restored),
-        "restored from a base": _held(from_base),
-        "restored onto three": lambda fids: sum(_held(shard)(fids) for shard in three),
+        "restored": _row_counter(restored),
+        "restored from a base": _row_counter(from_base),
+        "restored onto three": lambda fids: sum(_row_counter(shard)(fids) for shard in three),
     }
     gone = OLD[RETURNED.size :]
     for name, held in readers.items():

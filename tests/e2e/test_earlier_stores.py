@@ -16,9 +16,9 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.model_spec import TrainedModel
-from trilith.job.plan import with_options
-from trilith.job.planner import resolve
-from trilith.ps.store.description import describe
+from trilith.job.plan import with_cli_overrides
+from trilith.job.planner import resolve_plan
+from trilith.ps.store.description import describe_model
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -47,12 +47,12 @@ def plan_of(model: str, store: Path, *, spelled_out: bool) -> Plan:
             "train": {"batch_size": 64, "initial_bias": 0},
         }
     text = job_text(model=kind, admin="off", store={"url": str(store)}, **changes)
-    return resolve(parse_job(text))
+    return resolve_plan(parse_job(text))
 
 
 def learn(plan: Plan, records: int) -> str:
     """Go on to that record; the digest."""
-    stopped = with_options(plan, max_examples=records, keep_going=False)
+    stopped = with_cli_overrides(plan, max_examples=records, keep_going=False)
     with LocalRun(stopped, clock=ManualClock(1), serve=False) as run:
         run.run(threading.Event())
         return run.digest()
@@ -71,10 +71,10 @@ def test_numeric_features_are_not_normalized_for_a_store_without_features(
     model: str, tmp_path: Path
 ) -> None:
     """Stores older still have no names of features, and no quantiles to scale numbers by."""
-    described = describe(plan_of(model, tmp_path, spelled_out=True).shards)
+    described = describe_model(plan_of(model, tmp_path, spelled_out=True).shards)
     dense = {name: variable for name, variable in described.dense.items() if name != "quantiles"}
     today = plan_of(model, tmp_path, spelled_out=False)
     assert today.examples.features.layout.normalised == ("price",)
-    by_place = today.fitted(TrainedModel(replace(described, dense=dense, features=None)))
+    by_place = today.with_stored_model(TrainedModel(replace(described, dense=dense, features=None)))
     assert by_place.examples.features.layout.normalised == ()
-    assert by_place.shards == today.fitted(TrainedModel(described)).shards
+    assert by_place.shards == today.with_stored_model(TrainedModel(described)).shards

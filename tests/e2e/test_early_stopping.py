@@ -15,12 +15,12 @@ from trilith import DataWarning, Model
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.features.pair_counts import PairCounts
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.stacking import StackingStage
 from trilith.ps.shard.shard import Shard
-from trilith.worker.metrics.verdict import verdict_on
+from trilith.worker.metrics.verdict import judge_job
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::UserWarning")]
 
@@ -63,7 +63,7 @@ def run(folder, stop_at=None, train=None, **keys):
         if stop_at and len(trained) >= stop_at:
             stop.set()
 
-    plan = resolve(load_job(folder / "job.yaml"))
+    plan = resolve_plan(load_job(folder / "job.yaml"))
     with LocalRun(plan, clock=SystemClock(), serve=False, on_batch=observe) as local:
         return local.run(stop), local.digest(), Counter(trained)
 
@@ -104,7 +104,7 @@ def test_a_tiny_table_keeps_all_passes():
     assert metrics["passes"] == {"made": 4, "reason": "too few new records to stop early"}
 
 
-def learnable(rows=2_000, first=0):
+def learnable_clicks(rows=2_000, first=0):
     table = clicks(rows, first)
     table = table.set_column(1, "item", [table["item"].to_numpy() % 4])
     return table.set_column(2, "y", [table["item"].to_numpy() % 2])
@@ -112,27 +112,27 @@ def learnable(rows=2_000, first=0):
 
 @pytest.mark.parametrize("keys", [{}, {"loss": "squared"}, {"passes": 3}])
 def test_repeated_table_suspends_the_verdict_until_new_rows_arrive(keys):
-    trained = model(**keys).fit(learnable())
+    trained = model(**keys).fit(learnable_clicks())
     assert trained.metrics["verdict_good"]
-    trained = deepcopy(trained.partial_fit(learnable().take(np.arange(2_000)[::-1])))
+    trained = deepcopy(trained.partial_fit(learnable_clicks().take(np.arange(2_000)[::-1])))
     assert trained.metrics["verdict_good"] is None
     assert trained.metrics["verdict"].startswith("The model may be overfitted")
-    assert trained.partial_fit(learnable(20, ROWS)).metrics["verdict_good"] is None
-    assert trained.partial_fit(learnable(2_000, ROWS)).metrics["verdict_good"]
+    assert trained.partial_fit(learnable_clicks(20, ROWS)).metrics["verdict_good"] is None
+    assert trained.partial_fit(learnable_clicks(2_000, ROWS)).metrics["verdict_good"]
 
 
 @pytest.mark.filterwarnings("error:the model may be overfitted")
 def test_a_loop_of_epochs_gets_one_warning():
     trained = model()
     for _ in range(3):
-        trained.partial_fit(learnable())
+        trained.partial_fit(learnable_clicks())
     with pytest.warns(DataWarning, match="may be overfitted"):
-        trained.partial_fit(learnable())
-    trained.partial_fit(learnable())
+        trained.partial_fit(learnable_clicks())
+    trained.partial_fit(learnable_clicks())
 
 
 def test_no_label_is_reported_as_better_after_unvalidated_passes():
-    table = learnable(400).append_column("z", learnable(400)["y"])
+    table = learnable_clicks(400).append_column("z", learnable_clicks(400)["y"])
     trained = Model("deepfm", label=["y", "z"], features=FEATURES, passes=2).fit(table)
     verdicts = [label["verdict"] for label in trained.metrics["labels"].values()]
     assert [text.startswith("The model may be overfitted") for text in verdicts] == [True, True]
@@ -143,11 +143,11 @@ def test_job_verdict_reports_the_unvalidated_passes_of_all_workers(tmp_path, sto
     train = {"passes": 2, "early_stopping": stops_early, "workers": 2, "active_workers": "all"}
     run(tmp_path, train=train, store={"url": "store"})
     with LocalRun(
-        resolve(load_job(tmp_path / "job.yaml")), clock=SystemClock(), serve=False
+        resolve_plan(load_job(tmp_path / "job.yaml")), clock=SystemClock(), serve=False
     ) as local:
         local.run(threading.Event())
         assert local.metrics.unchecked == (0 if stops_early else ROWS)
-        assert ("overfitted" in verdict_on(local.metrics).text) != stops_early
+        assert ("overfitted" in judge_job(local.metrics).text) != stops_early
 
 
 @pytest.mark.parametrize("train", [{}, {"workers": 2, "active_workers": "all", "shards": 2}])
@@ -220,7 +220,9 @@ def test_a_repeated_table_changes_neither_stacking_nor_calibration(keys):
     after = engine.client.begin_pull({}, dense=True).result().dense
     same = {name for name in before if before[name].tobytes() == after[name].tobytes()}
     assert same != before.keys()
-    assert same >= {stage.variable for stage in Pipeline.of(engine.spec.make_model()).corrections}
+    assert same >= {
+        stage.variable for stage in Pipeline.from_model(engine.spec.make_model()).corrections
+    }
 
 
 @pytest.mark.parametrize("keys", [{"passes": 3}, {"replay": 0.5}, {"passes": 3, "replay": 0.5}])

@@ -11,15 +11,15 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from tests.e2e.shop import ITEM, query, records, shop_job, stored, train
+from tests.e2e.shop import ITEM, open_job_store, query, records, shop_job, train
 from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.recovery import check_plan
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.model.encoder.files import EncoderSpec
-from trilith.model.encoder.text_encoder import text_encoder
+from trilith.model.encoder.text_encoder import load_text_encoder
 from trilith.model.errors import ModelError
 from trilith.model.features import Feature
 from trilith.model.features.vector import EncodedText
@@ -58,9 +58,9 @@ def write_encoder(folder, files=None, rows=ROWS):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(json.dumps(content))
     graph = Graph()
-    found = graph.node("Gather", rows, graph.input("input_ids", np.int64, "tokens"))
+    found = graph.add_node("Gather", rows, graph.add_input("input_ids", np.int64, "tokens"))
     (folder / "onnx").mkdir(exist_ok=True)
-    (folder / "onnx/model.onnx").write_bytes(graph.serialized("out", found.then("Squeeze", [0]), 3))
+    (folder / "onnx/model.onnx").write_bytes(graph.serialize("out", found.apply("Squeeze", [0]), 3))
     return str(folder)
 
 
@@ -93,12 +93,14 @@ def unit(vector):
 )
 def test_a_text_is_encoded_as_the_encoder_declares(tmp_path, files, settings, expected) -> None:
     spec = EncoderSpec(write_encoder(tmp_path, files), unit_length=False, **settings)
-    assert text_encoder(spec).vector("red lamp") == pytest.approx(expected, abs=1e-6)
+    assert load_text_encoder(spec).encode("red lamp") == pytest.approx(expected, abs=1e-6)
 
 
 def test_the_declared_length_overrides_the_truncation_of_the_tokenizer(tmp_path) -> None:
-    encoder = text_encoder(EncoderSpec(write_encoder(tmp_path, {LIMITS: {"max_seq_length": 200}})))
-    assert encoder.vector("red " * 150 + "lamp " * 150) == unit([0, 1, 1, 150, 48, 0] @ ROWS)
+    encoder = load_text_encoder(
+        EncoderSpec(write_encoder(tmp_path, {LIMITS: {"max_seq_length": 200}}))
+    )
+    assert encoder.encode("red " * 150 + "lamp " * 150) == unit([0, 1, 1, 150, 48, 0] @ ROWS)
 
 
 def test_dense_layers_and_normalization_follow_in_the_declared_order(tmp_path) -> None:
@@ -106,18 +108,18 @@ def test_dense_layers_and_normalization_follow_in_the_declared_order(tmp_path) -
     files["3_Dense/config.json"] = {"activation_function": "torch.nn.modules.activation.Tanh"}
     spec = EncoderSpec(write_encoder(tmp_path, files))
     with pytest.raises(ModelError, match=r"3_Dense/model\.safetensors is missing"):
-        text_encoder(spec)
+        load_text_encoder(spec)
     layer = {"linear.weight": ROWS[:2], "linear.bias": ROWS[2, :2]}
     save_file(layer, tmp_path / "3_Dense/model.safetensors")
     expected = np.tanh(ROWS[:2] @ TOKENS.sum(0) / np.linalg.norm(TOKENS.sum(0)) + ROWS[2, :2])
-    assert text_encoder(spec).vector("red lamp") == unit(expected)
-    unscaled = text_encoder(replace(spec, unit_length=False))
-    assert unscaled.vector("red lamp") == pytest.approx(expected, abs=1e-6)
+    assert load_text_encoder(spec).encode("red lamp") == unit(expected)
+    unscaled = load_text_encoder(replace(spec, unit_length=False))
+    assert unscaled.encode("red lamp") == pytest.approx(expected, abs=1e-6)
 
 
 def test_an_unknown_step_is_rejected(tmp_path) -> None:
     with pytest.raises(ModelError, match=r"lists models\.LSTM, which is not supported"):
-        text_encoder(
+        load_text_encoder(
             EncoderSpec(write_encoder(tmp_path, modules("Transformer", "Pooling", "LSTM")))
         )
 
@@ -130,14 +132,14 @@ def titled_job(folder, encoder, count=5, **settings):
 
 def served(job):
     """Return the vector of a title in a request, and the one that the store keeps for an item, as a new process finds them."""
-    text_encoder.cache_clear()
-    predictor = stored(job).predictor(SystemClock())
+    load_text_encoder.cache_clear()
+    predictor = open_job_store(job).predictor(SystemClock())
     requested = query(predictor, {}, [{"item": "new", "title": "red lamp"}, {"item": "i0"}])
-    return [*predictor.batch_of(requested).dense]
+    return [*predictor.build_batch(requested).dense]
 
 
-def validated(job, *reset):
-    return check_plan(resolve(load_job(job)), ResumeSpec(None, reset))
+def validate_job(job, *reset):
+    return check_plan(resolve_plan(load_job(job)), ResumeSpec(None, reset))
 
 
 @pytest.mark.system
@@ -152,8 +154,8 @@ def test_a_store_rejects_another_encoder_in_the_same_folder(tmp_path) -> None:
     ):
         job = titled_job(tmp_path, write_encoder(tmp_path / "words", files, rows), **settings)
         with pytest.raises(JobFileError, match=r"differ from those .* --reset title"):
-            validated(job)
-        validated(job, "title")
+            validate_job(job)
+        validate_job(job, "title")
 
 
 @pytest.mark.system
@@ -172,20 +174,22 @@ def test_new_machine_downloads_the_revision_pinned_in_the_store(tmp_path, monkey
     train(job := titled_job(tmp_path, "shop/words"))
     refs[None] = NEW
     shutil.rmtree(cache)
-    warm_up(resolve(load_job(job)), duty="replica")
+    warm_up(resolve_plan(load_job(job)), duty="replica")
     assert served(job) == [unit(TOKENS.mean(0))] * 2
     assert [path.name for path in cache.iterdir()] == [OLD]
-    validated(titled_job(tmp_path, "shop/words", revision=OLD))
+    validate_job(titled_job(tmp_path, "shop/words", revision=OLD))
     with pytest.raises(JobFileError, match=f"trained with .revision {OLD}"):
-        validated(titled_job(tmp_path, "shop/words", revision=NEW))
+        validate_job(titled_job(tmp_path, "shop/words", revision=NEW))
 
 
 @pytest.mark.system
 def test_a_store_of_an_earlier_release_keeps_its_pooling_and_is_pinned(tmp_path, caplog) -> None:
     job = titled_job(tmp_path, write_encoder(tmp_path / "words", FIRST_TOKEN))
     with pytest.MonkeyPatch.context() as release:
-        release.setattr(EncodedText, "meaning", Feature.meaning)
-        release.setattr(EncodedText, "pinned", lambda self, _: replace(self, is_legacy=True))
+        release.setattr(EncodedText, "trained_settings", Feature.trained_settings)
+        release.setattr(
+            EncodedText, "with_pinned_encoder", lambda self, _: replace(self, is_legacy=True)
+        )
         train(job)
     assert served(job) == [unit(TOKENS.mean(0))] * 2
     assert "still uses mean pooling over the first 128 tokens" in caplog.text
@@ -193,4 +197,4 @@ def test_a_store_of_an_earlier_release_keeps_its_pooling_and_is_pinned(tmp_path,
     assert served(job) == [unit(TOKENS.mean(0))] * 2
     write_encoder(tmp_path / "words", FIRST_TOKEN, -ROWS)
     with pytest.raises(JobFileError, match="differ from those"):
-        validated(job)
+        validate_job(job)

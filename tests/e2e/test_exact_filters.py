@@ -10,11 +10,11 @@ import pyarrow as pa
 import pytest
 
 from tests.e2e.shop import FIRST_S, ITEM, USER, shop_job, train
-from tests.e2e.test_recommend import SERVE, kept
+from tests.e2e.test_recommend import SERVE, make_recommender
 from trilith import Between, Not
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.features import Numeric
-from trilith.model.features.exact_numbers import exact_numbers
+from trilith.model.features.exact_numbers import read_exact_numbers
 from trilith.model.features.rows import InputRows
 from trilith.serving.server.http_api import _recommend_message
 from trilith.serving.server.json_messages import RecommendRequest
@@ -50,7 +50,7 @@ def test_exactly_the_items_within_the_bounds_pass(tmp_path) -> None:
     after = [{"item": item["item"]} for item in ITEMS]
     train_settings = {"batch_size": 5, "shards": 2}
     job = job_of(tmp_path, before + ITEMS + after, serve=SERVE, train=train_settings)
-    _, _, recommend = kept(job, shortlist=1)
+    _, _, recommend = make_recommender(job, shortlist=1)
     for name, (_, values) in NUMBERS.items():
         known = {item["item"]: item[name] for item in ITEMS if item[name] is not None}
         everything = {item["item"] for item in ITEMS}
@@ -73,7 +73,7 @@ def test_a_store_without_exact_values_filters_by_estimates(tmp_path) -> None:
     items = ITEMS[:6]
     train(job_of(tmp_path, items))
     again = [{"item": item["item"]} for item in items]
-    _, _, recommend = kept(job_of(tmp_path, items + again, serve=SERVE))
+    _, _, recommend = make_recommender(job_of(tmp_path, items + again, serve=SERVE))
     for name in NUMBERS:
         assert {*recommend(1, 9, {name: Between(at_most=19.99)})} == {"i1", "i2", "i3"}
         assert recommend(1, 9, {name: 5995}) == ["i5"]
@@ -86,7 +86,7 @@ def test_short_decimals_are_estimated_exactly(transform) -> None:
     inputs = feature.extract(
         InputRows(pa.record_batch({"x": values}), np.zeros(len(values), np.int64))
     )
-    assert feature.estimated(inputs).tolist() == values.tolist()
+    assert feature.estimate_raw_values(inputs).tolist() == values.tolist()
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_short_decimals_are_estimated_exactly(transform) -> None:
     ],
 )
 def test_a_number_is_the_decimal_that_its_column_shows(column) -> None:
-    assert exact_numbers(column, USUAL_MISSING).tolist() == [19.99, 0.123]
+    assert read_exact_numbers(column, USUAL_MISSING).tolist() == [19.99, 0.123]
 
 
 def test_an_integer_bound_over_http_is_exact() -> None:

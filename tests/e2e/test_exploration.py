@@ -16,7 +16,7 @@ from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.checkpoint import open_checkpoint
-from trilith.job.planner import configure, resolve
+from trilith.job.planner import configure, resolve_plan
 from trilith.serving.exploration.policies import Explore, Ucb
 from trilith.serving.predict.query import Query
 
@@ -38,7 +38,7 @@ def test_uncertainty_intervals_cover_the_true_probabilities(tmp_path: Path) -> N
         store={"url": str(tmp_path / "store")},
         train={"metrics": {"frozen": None}},
     )
-    with LocalRun(resolve(parse_job(text)), clock=SystemClock(), serve=False) as run:
+    with LocalRun(resolve_plan(parse_job(text)), clock=SystemClock(), serve=False) as run:
         run.run(threading.Event())
     clock = SystemClock()
     config = configure(parse_job(text))
@@ -76,5 +76,5 @@ def test_uncertainty_is_rejected_for_models_that_do_not_support_it(
     changes: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(JobFileError, match=said) as error:
-        resolve(parse_job(job_text(serve=SERVE, **changes)))
+        resolve_plan(parse_job(job_text(serve=SERVE, **changes)))
     assert "serve.uncertainty" in str(error.value)

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from tests.e2e.shop import FEATURES, FIRST_S, ITEM, USER, query, shop_job, stored, train
+from tests.e2e.shop import FEATURES, FIRST_S, ITEM, USER, open_job_store, query, shop_job, train
 from trilith.base.clock import SystemClock
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.requests import named_request
@@ -27,13 +27,13 @@ CANDIDATES = [
 def test_fast_and_general_paths_agree(tmp_path, features):
     job = shop_job(tmp_path, features=features, statistics="auto", model={"kind": "deepfm"})
     train(job)
-    predictor = stored(job).predictor(SystemClock())
+    predictor = open_job_store(job).predictor(SystemClock())
     assert FastPathReader.can_read(predictor.spec)
     reader = FastPathReader(predictor.spec, 100, None)
 
     def read(candidates):
         request = reader.decode(named_request({"user": 5}, candidates).SerializeToString())
-        return reader.features(request, FIRST_S * 1_000_000)
+        return reader.extract_features(request, FIRST_S * 1_000_000)
 
     candidates = [
         {k: v for k, v in candidate.items() if k in predictor.fields} for candidate in CANDIDATES

@@ -18,7 +18,7 @@ from tests.e2e.test_guard import (
 )
 from tests.e2e.test_served_feed import EVENTS, Site
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 pytestmark = pytest.mark.system
 
@@ -94,7 +94,7 @@ class Shop(Site):
 @contextmanager
 def shop_of(folder, **sections):
     (folder / "job.yaml").write_text(yaml.safe_dump(JOB | sections))
-    with serving(resolve(load_job(folder / "job.yaml"), follow=True)) as run:
+    with serving(resolve_plan(load_job(folder / "job.yaml"), follow=True)) as run:
         yield Shop(run)
 
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from tests.e2e.exported import export, exported_predict
-from tests.e2e.shop import ITEM, USER, query, records, shop_job, stored, train
+from tests.e2e.shop import ITEM, USER, open_job_store, query, records, shop_job, train
 from trilith.base.clock import SystemClock
 from trilith.serving.exploration.policies import Explore, Ucb
 
@@ -18,7 +18,7 @@ def test_stored_floor_is_served_until_the_job_disables_it(tmp_path):
 
     def served(job):
         train(job)
-        predictor = stored(job).predictor(SystemClock())
+        predictor = open_job_store(job).predictor(SystemClock())
         return predictor.explore(query(predictor, {}, noise[:40]), Explore(Ucb(), 10), "request")
 
     job = shop_job(tmp_path, noise, **keys)

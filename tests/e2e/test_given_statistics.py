@@ -14,7 +14,7 @@ from tests.e2e.jobs import write_job
 from trilith.base.clock import ManualClock
 from trilith.job import load_job
 from trilith.job.opening.stream import open_stream
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
@@ -39,13 +39,13 @@ def statistics_of(folder: Path, source: dict[str, Any], **changes: Any) -> dict[
         "label": {"column": "click"},
         **changes,
     }
-    plan = resolve(load_job(write_job(folder, **sections)))
+    plan = resolve_plan(load_job(write_job(folder, **sections)))
     [(_, batches)] = open_stream(
         plan, ManualClock(0), StreamRequest(plan.source.partitions(), [{}])
     )
     statistics = plan.examples.features.statistics
     assert statistics is not None
-    found = np.concatenate([statistics.within(prepared.batch.dense) for prepared in batches])
+    found = np.concatenate([statistics.inputs_view(prepared.batch.dense) for prepared in batches])
     return dict(zip(statistics.names, found.T, strict=True))
 
 

@@ -15,7 +15,7 @@ from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ingest.arrow import where
+from trilith.ingest.arrow import filter_rows
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.ingest.stream.events import quiet_chunk
 from trilith.job.opening.checkpoint import open_checkpoint
@@ -69,17 +69,17 @@ class Followed:
             upto = self.upto
             if at < upto:
                 records = SyntheticClicks(replace(CLICKS, records=upto))
-                yield from map(self._turned, records.read(partition, at))
+                yield from map(self._corrupt_chunk, records.read(partition, at))
                 at = upto
             yield quiet_chunk(partition, at)
 
-    def _turned(self, chunk: EventChunk) -> EventChunk:
+    def _corrupt_chunk(self, chunk: EventChunk) -> EventChunk:
         here = (chunk.offsets >= BAD) & (chunk.offsets < GOOD)
         if self.stops:
             return replace(
                 chunk,
                 offsets=chunk.offsets[~here],
-                columns=where(chunk.columns, ~here),
+                columns=filter_rows(chunk.columns, ~here),
                 skipped=int(here.sum()),
             )
         at = chunk.columns.schema.get_field_index("click")
@@ -96,7 +96,7 @@ def every_example_is_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(observer, "_SAMPLED", 1_000_000)
 
 
-def guarded(source: Followed, store: Path, on_alarm: str) -> Plan:
+def guarded_plan(source: Followed, store: Path, on_alarm: str) -> Plan:
     job = Job("logistic", source=source, store=store, commit_every_s=0.05)
     return replace(plan_of(job), guard=replace(GUARD, on_alarm=on_alarm))
 
@@ -115,7 +115,7 @@ def running(plan: Plan) -> Iterator[LocalRun]:
             thread.join()
 
 
-def answers(run: LocalRun) -> F32:
+def served_probabilities(run: LocalRun) -> F32:
     user = {"user_id": 3, "user_segment": 1, "user_age": 31.0, "user_interests": [4, 5]}
     items = [{"item_id": item, "item_price": 2.5} for item in range(20)]
     with PredictClient(run.addresses[0], timeout_s=60.0) as client:
@@ -128,7 +128,7 @@ def guard_of(run: LocalRun) -> GuardStatus:
     return found
 
 
-def served(run: LocalRun) -> Sequence[int]:
+def served_epochs(run: LocalRun) -> Sequence[int]:
     [replica] = run.target.status().replicas
     return replica.epochs
 
@@ -139,7 +139,7 @@ def learn(run: LocalRun, source: Followed, upto: int) -> None:
     until(lambda: run.target.status().event_ts_us == last_us, f"all up to {upto}")
 
 
-def learn_what_is_good(run: LocalRun, source: Followed) -> None:
+def train_on_good_data(run: LocalRun, source: Followed) -> None:
     """Learn up to BAD; the guard then knows a checkpoint that replicas can go back to."""
     guard = run.target._guard
     assert guard is not None
@@ -167,20 +167,20 @@ def until_held(run: LocalRun) -> int:
     """Wait until the replica serves the last good checkpoint; its epoch."""
     until(lambda: guard_of(run).state == "holding" and guard_of(run).epoch > 0, "an alarm")
     epoch = guard_of(run).epoch
-    until(lambda: served(run) == [epoch], "the last good checkpoint is served")
+    until(lambda: served_epochs(run) == [epoch], "the last good checkpoint is served")
     return epoch
 
 
 def test_predictions_are_held_during_bad_data_and_after_a_restart(tmp_path: Path) -> None:
     source = Followed()
-    plan = guarded(source, tmp_path / "store", "hold")
+    plan = guarded_plan(source, tmp_path / "store", "hold")
     with running(plan) as run:
-        learn_what_is_good(run, source)
+        train_on_good_data(run, source)
         source.advance_to(BAD + 3 * WINDOW)
         epoch = until_held(run)
-        held = answers(run)
+        held = served_probabilities(run)
         learn(run, source, GOOD)
-        assert np.array_equal(answers(run), held)
+        assert np.array_equal(served_probabilities(run), held)
 
     said: list[str] = []
     assert open_checkpoint(plan, plan.store_url, None, said.append).manifest.at.epoch == epoch
@@ -188,16 +188,16 @@ def test_predictions_are_held_during_bad_data_and_after_a_restart(tmp_path: Path
 
     with running(plan) as run:  # which begins with all that was learned
         assert until_held(run) == epoch
-        assert np.array_equal(answers(run), held)
+        assert np.array_equal(served_probabilities(run), held)
         learn_until_released(run, source)
-        until(lambda: served(run)[0] > epoch, "the replica goes on")
-        assert not np.array_equal(answers(run), held)
+        until(lambda: served_epochs(run)[0] > epoch, "the replica goes on")
+        assert not np.array_equal(served_probabilities(run), held)
 
 
 def test_bad_data_is_rolled_back_even_if_good_data_follows_at_once(tmp_path: Path) -> None:
     source = Followed()
-    with running(guarded(source, tmp_path / "store", "roll_back")) as run:
-        learn_what_is_good(run, source)
+    with running(guarded_plan(source, tmp_path / "store", "roll_back")) as run:
+        train_on_good_data(run, source)
         source.advance_to(GOOD + 4 * WINDOW)
         until(lambda: bool(run.target.status().skips), "the rollback")
         [[(begin, end)]] = run.target.status().skips.values()
@@ -209,8 +209,8 @@ def test_bad_data_is_rolled_back_even_if_good_data_follows_at_once(tmp_path: Pat
 
 def test_paused_stream_causes_no_rollback(tmp_path: Path) -> None:
     source = Followed(stops=True)
-    with running(guarded(source, tmp_path / "store", "roll_back")) as run:
-        learn_what_is_good(run, source)
+    with running(guarded_plan(source, tmp_path / "store", "roll_back")) as run:
+        train_on_good_data(run, source)
         source.advance_to(GOOD + WINDOW // 2)
         until_held(run)
         learn_until_released(run, source)

@@ -19,7 +19,7 @@ from tests.e2e.serving import serving
 from trilith.cli.app import app
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def test_requests_always_use_the_configured_feature_value(
     kind: dict[str, Any], places: list[int | None], value: int
 ) -> None:
     features = [{"name": "place", **kind, "in_requests": value}]
-    spec = resolve(parse_job(job_text(features=features))).examples.features
+    spec = resolve_plan(parse_job(job_text(features=features))).examples.features
     times = np.zeros(len(places), np.int64)
 
     def seen(values: list[int | None], *, requested: bool) -> list[list[float]]:
@@ -64,7 +64,7 @@ def test_requests_always_use_the_configured_feature_value(
 def test_a_value_that_the_feature_cannot_use_is_rejected() -> None:
     features = [{"name": "place", "kind": "numeric", "in_requests": "top"}]
     with pytest.raises(JobFileError, match="'place': in_requests: 'top' is not a number"):
-        resolve(parse_job(job_text(features=features)))
+        resolve_plan(parse_job(job_text(features=features)))
 
 
 @pytest.mark.system
@@ -81,7 +81,7 @@ def test_ranking_reflects_item_quality_and_not_slate_position(tmp_path: Path) ->
     store = {"url": "store"}
     file = write_job(tmp_path, source=source, store=store, **job(kind="categorical", in_requests=0))
     with (
-        serving(resolve(load_job(file))) as run,
+        serving(resolve_plan(load_job(file))) as run,
         PredictClient(run.addresses, timeout_s=60.0) as client,
     ):
         last_us = (1_700_000_000 + PAGES - 1) * 1_000_000

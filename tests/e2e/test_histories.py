@@ -11,14 +11,14 @@ import pytest
 
 from tests.conditions import until
 from tests.e2e.jobs import job_text
-from tests.e2e.serving import answered_batches, serving
+from tests.e2e.serving import capture_scored_batches, serving
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
-from trilith.model.fids import fid
+from trilith.job.planner import resolve_plan
+from trilith.model.fids import make_fid
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def stream(records: int = 900) -> list[Shown]:
     return found[:records]
 
 
-def written(folder: Path, shown: list[Shown], **changes: Any) -> Plan:
+def write_plan(folder: Path, shown: list[Shown], **changes: Any) -> Plan:
     lines = [
         ",".join(
             "" if not value and name in ("user", "item") else str(value)
@@ -81,7 +81,7 @@ def written(folder: Path, shown: list[Shown], **changes: Any) -> Plan:
         "features": FEATURES,
         **changes,
     }
-    return resolve(parse_job(job_text(**settings)))
+    return resolve_plan(parse_job(job_text(**settings)))
 
 
 class Replay:
@@ -109,7 +109,7 @@ def items_of(batch: Batch) -> list[list[int]]:
     column = batch.columns["before"]
     assert column.offsets is not None
     return [
-        (part - np.uint64(fid(ITEM_SLOT, 0))).tolist()
+        (part - np.uint64(make_fid(ITEM_SLOT, 0))).tolist()
         for part in np.split(column.fids, column.offsets[1:-1])
     ]
 
@@ -138,7 +138,7 @@ def test_example_histories_match_a_reference_replay(tmp_path: Path, name: str) -
         seen.extend(items_of(batch))
 
     shown, changes = stream(), JOBS[name]
-    plan = written(tmp_path, shown, **changes)
+    plan = write_plan(tmp_path, shown, **changes)
     with LocalRun(plan, clock=ManualClock(), serve=False, on_batch=observe) as run:
         run.run()
     paged = "metrics" in changes["train"]
@@ -149,10 +149,10 @@ def test_example_histories_match_a_reference_replay(tmp_path: Path, name: str) -
 def test_request_with_only_ids_gets_the_user_history(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    responded = answered_batches(monkeypatch)
+    responded = capture_scored_batches(monkeypatch)
     shown, replay = stream(), Replay()
     replay.seen(shown, paged=False)
-    plan = written(tmp_path, shown, model=DEEP, train={"batch_size": 50, "shards": 2})
+    plan = write_plan(tmp_path, shown, model=DEEP, train={"batch_size": 50, "shards": 2})
     with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
 
         def respond(user: int | None) -> list[list[int]]:
@@ -190,7 +190,7 @@ def test_store_resumes_with_changed_history_features(
         seen.extend(items_of(batch) if "before" in batch.columns else [])
 
     for own, part in ((FEATURES, shown[:500]), (features, shown)):
-        plan = written(tmp_path, part, features=own, store=store, train={"batch_size": 50})
+        plan = write_plan(tmp_path, part, features=own, store=store, train={"batch_size": 50})
         with LocalRun(plan, clock=ManualClock(), serve=False, on_batch=observe) as run:
             run.run()
     last = next((feature["last"] for feature in features if feature["name"] == "before"), 0)
@@ -218,5 +218,5 @@ def test_invalid_history_settings_are_rejected_with_a_clear_message(
     tmp_path: Path, changes: dict[str, Any], says: str
 ) -> None:
     with pytest.raises(JobFileError) as rejected:
-        written(tmp_path, stream(1), **changes)
+        write_plan(tmp_path, stream(1), **changes)
     assert says in str(rejected.value)

@@ -29,9 +29,9 @@ from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.opening.stream import open_stream
-from trilith.job.planner import configure, resolve
+from trilith.job.planner import configure, resolve_plan
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.ps.stream import stage_at, stage_of, staged_name, title_of
+from trilith.ps.stream import current_stage, display_name, split_stage, staged_name
 from trilith.serving.replica.freshness import ShardVersion
 from trilith.worker.metrics.progress import HistoryProgress
 from trilith.worker.stream.reader import StreamRequest
@@ -68,7 +68,7 @@ def write(folder: Path, **changes: Any) -> Path:
             (folder / name / f"{number}.jsonl").write_text(lines(first, last))
     settings = {
         "source": PRESENT,
-        "stages": {"history": PAST, "until": until(80)},
+        "stages": {"history": PAST, "until": second_as_timestamp(80)},
         "event_time": TIMED,
         "label": {"column": "click"},
         "model": {"kind": "counting"},
@@ -79,16 +79,16 @@ def write(folder: Path, **changes: Any) -> Path:
     return write_job(folder, **settings)
 
 
-def until(second: int) -> str:
+def second_as_timestamp(second: int) -> str:
     return f"{np.datetime64(FIRST_S + second, 's')}"
 
 
-def learned(job: Path, **options: Any) -> tuple[RunProgress, Positions, list[str]]:
+def run_job(job: Path, **options: Any) -> tuple[RunProgress, Positions, list[str]]:
     said: list[str] = []
-    plan = resolve(load_job(job), **options)
+    plan = resolve_plan(load_job(job), **options)
     with LocalRun(plan, clock=SystemClock(), serve=False, notify=said.append) as run:
         progress = run.run(threading.Event())
-        [led] = run.coordinator.job.leaders.all().values()
+        [led] = run.coordinator.job.leaders.by_shard().values()
         status = led.instance.port.hello().status
     assert status is not None
     return progress, dict(status.positions), said
@@ -98,8 +98,11 @@ def learned(job: Path, **options: Any) -> tuple[RunProgress, Positions, list[str
 @pytest.mark.parametrize(
     ("stages", "examples"),
     [
-        ({"until": until(80)}, 300),
-        ({"until": until(80), "since": until(10), "passes": 3}, 3 * 140 + 140),
+        ({"until": second_as_timestamp(80)}, 300),
+        (
+            {"until": second_as_timestamp(80), "since": second_as_timestamp(10), "passes": 3},
+            3 * 140 + 140,
+        ),
         ({}, 300),  # both have second 100: it is learned from the stream
     ],
 )
@@ -109,11 +112,11 @@ def test_each_event_is_trained_on_from_either_history_or_the_live_stream(
     job = write(
         tmp_path, stages={"history": PAST, **stages}, train={"workers": 2, "active_workers": "all"}
     )
-    progress, positions, said = learned(job)
+    progress, positions, said = run_job(job)
     assert progress.examples == examples
     assert progress.finished
     assert progress.history is None
-    assert stage_at(positions) == "live"
+    assert current_stage(positions) == "live"
     assert "the history is finished; continuing with the live stream" in said
 
 
@@ -136,8 +139,8 @@ class Watched:
 
 @pytest.mark.system
 def test_the_end_of_history_never_looks_like_the_end_of_the_stream(tmp_path: Path) -> None:
-    present = resolve(load_job(write(tmp_path, stages=None)))
-    past = resolve(load_job(write(tmp_path, stages=None, source=PAST))).source
+    present = resolve_plan(load_job(write(tmp_path, stages=None)))
+    past = resolve_plan(load_job(write(tmp_path, stages=None, source=PAST))).source
     event_time, watched = present.examples.event_time, Watched(present.source)
     assert isinstance(event_time, EventTimeSpec)
     staged = StagedSource(past, watched, event_time, until_us=lambda: (FIRST_S + 80) * 1_000_000)
@@ -153,13 +156,13 @@ def test_live_stage_resumes_with_the_stored_boundary_and_no_history_files(
     tmp_path: Path,
 ) -> None:
     job = write(tmp_path, store={"url": "kept"})
-    _, before, _ = learned(job)
+    _, before, _ = run_job(job)
     shutil.rmtree(tmp_path / "past")
     with (tmp_path / "present" / "0.jsonl").open("a") as stream:
         stream.write(lines(70, 75) + lines(150, 160))  # the first are late: history has them
-    text = job.read_text().replace(until(80), until(70))
+    text = job.read_text().replace(second_as_timestamp(80), second_as_timestamp(70))
     job.write_text(text)
-    progress, after, _ = learned(job)
+    progress, after, _ = run_job(job)
     assert progress.examples == 320
     assert before.keys() == after.keys()
 
@@ -167,7 +170,7 @@ def test_live_stage_resumes_with_the_stored_boundary_and_no_history_files(
 @pytest.mark.system
 def test_rollback_can_return_to_the_history_stage(tmp_path: Path) -> None:
     job = write(tmp_path, store={"url": "kept"}, source={**PRESENT, "follow": True})
-    plan, stop = resolve(load_job(job)), threading.Event()
+    plan, stop = resolve_plan(load_job(job)), threading.Event()
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
         run.start_servers()
         first = run.target.create_snapshot("nothing-learned")
@@ -191,7 +194,7 @@ def test_rollback_can_return_to_the_history_stage(tmp_path: Path) -> None:
 @pytest.mark.system
 def test_validate_reports_where_the_history_ends(tmp_path: Path) -> None:
     result = CliRunner().invoke(app, ["job", "validate", str(write(tmp_path))])
-    assert f"history up to {until(80)[:10]}" in result.output
+    assert f"history up to {second_as_timestamp(80)[:10]}" in result.output
 
 
 @pytest.mark.system
@@ -199,15 +202,15 @@ def test_missing_history_is_reported(tmp_path: Path) -> None:
     job = write(tmp_path)
     shutil.rmtree(tmp_path / "past")
     with pytest.raises(SourceError, match="past"):
-        learned(job)
+        run_job(job)
 
 
 @pytest.mark.system
 def test_adding_stages_to_a_store_trained_without_them_is_rejected(tmp_path: Path) -> None:
     job = write(tmp_path, stages=None, store={"url": "kept"})
-    learned(job)
+    run_job(job)
     with pytest.raises(SpecError, match="trained without stages, but the job has them"):
-        learned(write(tmp_path, store={"url": "kept"}))
+        run_job(write(tmp_path, store={"url": "kept"}))
 
 
 LOG = {"format": "log", "path": "events"}
@@ -232,7 +235,16 @@ LOG = {"format": "log", "path": "events"}
             "stages.history: the history is the stream that source",
         ),
         ({"stages": {"history": PAST, "until": "soon"}}, "stages.until: found soon"),
-        ({"stages": {"history": PAST, "until": until(0), "since": until(1)}}, "is not before"),
+        (
+            {
+                "stages": {
+                    "history": PAST,
+                    "until": second_as_timestamp(0),
+                    "since": second_as_timestamp(1),
+                }
+            },
+            "is not before",
+        ),
         (
             {
                 "stages": {"history": {"format": "csv", "path": "past.csv"}},
@@ -259,30 +271,30 @@ def test_cluster_job_requires_an_explicit_history_boundary() -> None:
 
 
 def test_model_age_follows_event_time_during_the_history_stage(tmp_path: Path) -> None:
-    plan, now_us = resolve(load_job(write(tmp_path))), (FIRST_S + 10_000) * 1_000_000
+    plan, now_us = resolve_plan(load_job(write(tmp_path))), (FIRST_S + 10_000) * 1_000_000
     assert isinstance(plan.source, StagedSource)
     read_us = {}
     for stage in STAGES:
-        names = plan.source.stage(stage).partitions()
+        names = plan.source.stage_source(stage).partitions()
         [(_, batches)] = open_stream(plan, ManualClock(now_us), StreamRequest(names, [{}]))
         read_us[stage] = [prepared.batch.ingest_us for prepared in batches if prepared.batch.size]
     assert read_us["history"][0] == FIRST_S * 1_000_000
     assert set(read_us["live"]) == {now_us}
     name = staged_name("history", now_us, "clicks/0")
     sealed = replace(block(7, sealed_us=now_us), positions={name: 3})
-    assert ShardVersion.of(sealed).sealed_us == sealed.event_ts_us
+    assert ShardVersion.from_block(sealed).sealed_us == sealed.event_ts_us
     gone_over = replace(sealed, positions={name: 3, staged_name("live", now_us, "clicks/0"): 1})
-    assert ShardVersion.of(gone_over).sealed_us == now_us
+    assert ShardVersion.from_block(gone_over).sealed_us == now_us
 
 
 def test_partition_names_encode_stage_and_boundary() -> None:
     name = staged_name("history", 17, "days/monday.csv@0123456789ab")
-    assert stage_of(name) == ("history", 17, "days/monday.csv@0123456789ab")
-    assert title_of(name) == "history/days/monday.csv"
-    assert stage_of("monday.csv@0123456789ab") is None
-    assert stage_at({}) is stage_at({"monday.csv": 4}) is None
-    assert stage_at({name: 4}) == "history"
-    assert stage_at({name: 4, staged_name("live", 17, "clicks/0"): 0}) == "live"
+    assert split_stage(name) == ("history", 17, "days/monday.csv@0123456789ab")
+    assert display_name(name) == "history/days/monday.csv"
+    assert split_stage("monday.csv@0123456789ab") is None
+    assert current_stage({}) is current_stage({"monday.csv": 4}) is None
+    assert current_stage({name: 4}) == "history"
+    assert current_stage({name: 4, staged_name("live", 17, "clicks/0"): 0}) == "live"
 
 
 def test_history_progress_is_human_readable() -> None:

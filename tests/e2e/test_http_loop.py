@@ -16,21 +16,21 @@ from typer.testing import CliRunner
 from tests.conditions import until
 from tests.e2e.serving import serving
 from tests.e2e.shop import shop_job
-from tests.e2e.test_closed_loop import LOOP, looping
+from tests.e2e.test_closed_loop import LOOP, running_loop
 from tests.web import DEADLINE_S, Web
 from trilith import Between, Client, Not
-from trilith.base.rpc.metadata import credentials
+from trilith.base.rpc.metadata import bearer_metadata
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenSource
 from trilith.cli.app import app
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest.events_pb2_grpc import EventsStub
 from trilith.ingest.events_service.client import EventsClient
-from trilith.ingest.events_service.http_endpoints import _why_barred
+from trilith.ingest.events_service.http_endpoints import _insecure_port_reason
 from trilith.ingest.events_service.settings import EventsServiceSection
 from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 pytestmark = pytest.mark.system
 
@@ -61,7 +61,7 @@ def records_of(stream: Path) -> list[dict]:
 def loop(tmp_path_factory):
     folder = tmp_path_factory.mktemp("loop")
     join = {"labels": {"click": {"window": "10m"}}, "policy": "fake_negatives"}
-    with looping(folder, features=FEATURES, serve=SERVE, join=join) as (run, _):
+    with running_loop(folder, features=FEATURES, serve=SERVE, join=join) as (run, _):
         yield web_of(run), folder / "events"
 
 
@@ -147,7 +147,7 @@ def test_invalid_events_are_rejected_with_a_reason(loop, path: str, body, report
 
 def test_a_response_that_is_reported_as_unused_yields_no_example(tmp_path: Path) -> None:
     join = {"labels": {"click": {"window": "10m"}}}
-    with looping(tmp_path, features=FEATURES, serve=SERVE, join=join) as (run, _):
+    with running_loop(tmp_path, features=FEATURES, serve=SERVE, join=join) as (run, _):
         web = web_of(run)
         for request_id in ("used", "timed out"):
             web.ask("/v1/predict", {"request_id": request_id, "candidates": [{"item": "lamp"}]})
@@ -166,7 +166,7 @@ def test_only_reported_items_become_examples(tmp_path: Path, caplog) -> None:
     join = {"labels": {"click": {"window": "10m"}}, "policy": "fake_negatives"}
     items = [{"item": name} for name in ("lamp", "chair", "desk")]
     with (
-        looping(tmp_path, features=FEATURES, serve=SERVE, join=join) as (run, wait_learned),
+        running_loop(tmp_path, features=FEATURES, serve=SERVE, join=join) as (run, wait_learned),
         Client(run.addresses, run.events_address, timeout_s=DEADLINE_S) as client,
     ):
         web = web_of(run)
@@ -200,7 +200,7 @@ def test_feedback_token_allows_only_feedback(tmp_path: Path) -> None:
     tokens = [{"file": "page", "feedback_only": True}, {"file": "job"}]
     events = {**LOOP["events"], "tokens": tokens}
     click = {"request_id": "r", "item": "lamp", "action": "click"}
-    with looping(tmp_path, features=FEATURES, serve=SERVE, events=events) as (run, _):
+    with running_loop(tmp_path, features=FEATURES, serve=SERVE, events=events) as (run, _):
         page, backend = web_of(run, "token-of-page"), web_of(run, "token-of-job")
         for web, path, body, status in [
             (page, "/v1/feedback?producer=shop&sequence=99", click, 200),
@@ -227,7 +227,7 @@ def test_feedback_token_allows_only_feedback(tmp_path: Path) -> None:
                 (stub.Keep, pb.KeepRequest(stream="actions", consumer="page")),
             ]:
                 with pytest.raises(grpc.RpcError) as denied:
-                    list(method(request, DEADLINE_S, credentials("token-of-page")))
+                    list(method(request, DEADLINE_S, bearer_metadata("token-of-page")))
                 assert denied.value.code() == grpc.StatusCode.PERMISSION_DENIED
     assert len(records_of(tmp_path / "events" / "actions")) == 4
     assert len(records_of(tmp_path / "events" / "impressions")) == 1
@@ -236,10 +236,10 @@ def test_feedback_token_allows_only_feedback(tmp_path: Path) -> None:
 def test_http_port_enforces_the_access_rules_of_the_events_service() -> None:
     guarded = EventsServiceSection(tokens=(TokenSource("events-token"),))
     plain, mutual = Tls(b"cert", b"key"), Tls(b"cert", b"key", b"clients")
-    assert "events.tokens" in _why_barred(EventsServiceSection(), "0.0.0.0", None)  # noqa: S104
-    assert _why_barred(guarded, "0.0.0.0", None) is None  # noqa: S104
+    assert "events.tokens" in _insecure_port_reason(EventsServiceSection(), "0.0.0.0", None)  # noqa: S104
+    assert _insecure_port_reason(guarded, "0.0.0.0", None) is None  # noqa: S104
     barred = [
-        _why_barred(EventsServiceSection(tls=theirs), "127.0.0.1", ours) is not None
+        _insecure_port_reason(EventsServiceSection(tls=theirs), "127.0.0.1", ours) is not None
         for theirs, ours in [(plain, None), (mutual, plain), (plain, plain), (mutual, mutual)]
     ]
     assert barred == [True, True, False, False]
@@ -253,7 +253,7 @@ def test_each_service_has_its_own_tokens_also_with_several_processes(tmp_path: P
         "events": {**LOOP["events"], "tokens": [{"file": "events.token", "calls_per_s": 0.001}]},
     }
     requested, click = {"candidates": [{"item": "lamp"}]}, {"request_id": "r", "item": "lamp"}
-    with looping(tmp_path, features=FEATURES, **sections) as (run, _):
+    with running_loop(tmp_path, features=FEATURES, **sections) as (run, _):
         requesting, telling = web_of(run, "token-of-serve"), web_of(run, "token-of-events")
         until(lambda: requesting.status("/readyz") == 200)
         assert [web.ask("/v1/predict", requested).status for web in (requesting, telling)] == [
@@ -266,7 +266,7 @@ def test_each_service_has_its_own_tokens_also_with_several_processes(tmp_path: P
 
 def test_http_recommendations_match_grpc(tmp_path: Path) -> None:
     serve = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "recommend": {"item": "item"}}
-    plan = resolve(load_job(shop_job(tmp_path, serve=serve)))
+    plan = resolve_plan(load_job(shop_job(tmp_path, serve=serve)))
     with serving(plan) as run, Client(run.addresses, timeout_s=DEADLINE_S) as client:
         web = web_of(run)
         assert (

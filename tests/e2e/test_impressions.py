@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from trilith.cli.app import app
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 pytestmark = pytest.mark.system
 
@@ -176,4 +176,4 @@ def test_invalid_impression_settings_are_rejected(
 ) -> None:
     file = job(tmp_path, {"format": "jsonl", "path": str(LOG)}, **changes)
     with pytest.raises(JobFileError, match=words):
-        resolve(load_job(file))
+        resolve_plan(load_job(file))

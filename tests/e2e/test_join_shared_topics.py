@@ -17,16 +17,16 @@ from tests.conditions import until
 from tests.e2e.jobs import write_job
 from tests.ingest.joiner.reference import Action, Impression
 from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker, make_topic, produce
-from tests.more import more
+from tests.more import extra_cases
 from trilith.cli.app import app
 from trilith.ingest.errors import SinkError
 from trilith.ingest.joiner import inputs
 from trilith.ingest.joiner.process import JoinerProcess
-from trilith.ingest.joiner.store import Changes, JoinState, JoinStore, saved_state
+from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges, read_saved_state
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.partitioners import LIBRDKAFKA_NAMES, key_hashes
 from trilith.ingest.kafka.producer import TopicProducer
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 from trilith.job import load_job
 from trilith.job.opening.join import open_join
 
@@ -107,7 +107,7 @@ class Loop:
 
     def read_by(self, part: int) -> list[list[int]]:
         """Return the partitions of impressions and of actions that a joiner has read."""
-        positions = saved_state(self.state_folder(part)).positions
+        positions = read_saved_state(self.state_folder(part)).positions
         return [
             sorted(int(name.rpartition("/")[2]) for name in positions[stream])
             for stream in ("impressions", "actions")
@@ -115,7 +115,7 @@ class Loop:
 
     def rows(self, stream: str, payload: Any = "json") -> list[list[dict[str, Any]]]:
         source = KafkaTopicSource(
-            KafkaTopic(self.servers, self.topics[stream]), KafkaView(payload, follow=False)
+            KafkaTopic(self.servers, self.topics[stream]), KafkaSettings(payload, follow=False)
         )
         return [
             [row for chunk in source.read(name, 0) for row in chunk.columns.to_pylist()]
@@ -134,7 +134,7 @@ def owner(record: Impression | Action) -> int:
     return int(key_hashes(pa.record_batch({"key": [record.request_id]}), "key", "murmur2")[0]) % 2
 
 
-@pytest.mark.parametrize("partitioner", ["murmur2", *more(["crc32"])])
+@pytest.mark.parametrize("partitioner", ["murmur2", *extra_cases(["crc32"])])
 def test_each_joiner_reads_only_its_partitions_of_keyed_topics(
     servers: str, tmp_path: Path, partitioner: str
 ) -> None:
@@ -152,7 +152,7 @@ def test_each_joiner_reads_only_its_partitions_of_keyed_topics(
     assert "restore join.kafka.partitioner" in result.output
 
 
-@pytest.mark.parametrize("first", [1, *more([0])])
+@pytest.mark.parametrize("first", [1, *extra_cases([0])])
 def test_actions_without_keys_are_read_by_all_joiners(
     servers: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, first: int
 ) -> None:
@@ -184,7 +184,7 @@ def test_a_misplaced_action_reaches_the_running_joiner_that_owns_it(
 
         def have_all_actions() -> bool:
             for joiner in joiners:
-                joiner.advance()
+                joiner.process_next_chunk()
             return sum(joiner.counts.actions for joiner in joiners) == len(ACTED)
 
         until(have_all_actions, "joiner 1 has read the partition of joiner 0")
@@ -215,13 +215,13 @@ def test_joiners_of_an_earlier_release_keep_their_requests(servers: str, tmp_pat
     loop = Loop(servers, tmp_path)
     for part in range(2):
         store = JoinStore(loop.state_folder(part))
-        store.commit(JoinState(), Changes(), None, newest=0, full=[], oldest_us=0)
+        store.commit(JoinState(), PendingChanges(), None, newest=0, full=[], oldest_us=0)
         store.close()
     loop.send("impressions", SHOWN)
     loop.send("actions", ACTED)
     loop.join(0, 1)
     assert loop.read_by(0) == [[0, 1, 2, 3], [0, 1]]
-    assert saved_state(loop.state_folder(0)).partitioner is None
+    assert read_saved_state(loop.state_folder(0)).partitioner is None
     assert loop.examples() == EXPECTED
 
 

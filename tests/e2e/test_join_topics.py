@@ -17,7 +17,7 @@ from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker, make_topic, produc
 from trilith.cli.app import app
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.sink import KafkaSink, _Number
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,7 +40,7 @@ def send(servers: str, topic: str, events: Sequence[Impression] | Sequence[Actio
 
 
 def examples(servers: str, settings: dict[str, str]) -> Counter:
-    view = KafkaView(columns=("request_id", "item", "click"), follow=False)
+    view = KafkaSettings(columns=("request_id", "item", "click"), follow=False)
     read = KafkaTopicSource(KafkaTopic(servers, "examples", settings), view).read("examples/0", 0)
     rows = (row for chunk in read for row in chunk.columns.to_pylist())
     return Counter((row["request_id"], row["item"], row["click"]) for row in rows)

@@ -21,7 +21,7 @@ from trilith.ingest.sources.jsonl import JsonLinesReader
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure, resolve
+from trilith.job.planner import configure, resolve_plan
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -70,7 +70,7 @@ def test_same_records_from_any_source_give_the_same_model(
         job = write_job(
             tmp_path, source=source, event_time=TIMED, label=LABEL, model={"kind": model}
         )
-        with LocalRun(resolve(load_job(job)), clock=ManualClock(), serve=False) as run:
+        with LocalRun(resolve_plan(load_job(job)), clock=ManualClock(), serve=False) as run:
             found.append(result(run, run.run()))
     assert found[0]["examples"] == 5_000
     assert found[0] == found[1] == found[2]
@@ -99,7 +99,7 @@ def test_small_arrow_messages_make_few_batches(
     job = write_job(tmp_path, source=source, event_time=TIMED, label=LABEL, train=train)
     sizes = []
     with LocalRun(
-        resolve(load_job(job)),
+        resolve_plan(load_job(job)),
         clock=ManualClock(),
         serve=False,
         on_batch=lambda _records, batch, _probabilities: sizes.append(batch.size),
@@ -129,7 +129,7 @@ def test_later_run_resumes_at_the_saved_topic_offset(tmp_path: Path, servers: st
             if progress.examples >= examples:
                 stop.set()
 
-        plan = resolve(load_job(job))
+        plan = resolve_plan(load_job(job))
         with LocalRun(plan, clock=SystemClock(), serve=False, on_progress=look) as run:
             return run.run(stop).examples
 
@@ -149,7 +149,7 @@ def test_later_run_resumes_at_the_saved_topic_offset(tmp_path: Path, servers: st
 def test_invalid_source_is_rejected(tmp_path: Path, source: dict[str, Any], message: str) -> None:
     text = job_text(source={"format": "kafka", **source}, label=LABEL)
     with pytest.raises(JobFileError, match=message):
-        resolve(parse_job(text, file="job.yaml", folder=tmp_path))
+        resolve_plan(parse_job(text, file="job.yaml", folder=tmp_path))
 
 
 @pytest.mark.system
@@ -158,7 +158,9 @@ def test_a_column_that_no_message_has_is_rejected(tmp_path: Path, servers: str) 
     produce(servers, "named", [b'{"user_id": 1, "item": 2, "click": 1}'])
     source = {"format": "kafka", "servers": servers, "topic": "named"}
     with pytest.raises(JobFileError, match=r"no record has a column item_id, did you mean item\?"):
-        resolve(parse_job(job_text(source=source, label=LABEL), file="job.yaml", folder=tmp_path))
+        resolve_plan(
+            parse_job(job_text(source=source, label=LABEL), file="job.yaml", folder=tmp_path)
+        )
 
 
 def test_replay_requires_a_rereadable_source() -> None:

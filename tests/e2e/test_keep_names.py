@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 from tests.cluster.recipes import run
 from tests.e2e.jobs import write_job
 from tests.e2e.shop import records, shop_job
-from tests.e2e.test_recommend import SERVE, kept
+from tests.e2e.test_recommend import SERVE, make_recommender
 from trilith.cli.admin.app import app
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def admin(*arguments: object) -> str:
     return result.stdout
 
 
-def heaviest(file: Path, feature: str) -> list[str | None]:
+def top_weight_names(file: Path, feature: str) -> list[str | None]:
     result = run("explain", file, "--slot", feature, "--rows", 100, "--json")
     assert result.exit_code == 0, result.output
     [slot] = json.loads(result.stdout)["slots"]
@@ -78,8 +78,8 @@ def test_names_are_added_and_removed_with_their_rows(
     write_log(tmp_path / "log", "1.csv", 1_000_000)
     file = job(tmp_path, **changes)
     assert run("train", file, "--quiet").exit_code == 0
-    assert sorted(map(str, heaviest(file, "user"))) == sorted(["12", "anna", LONG])
-    assert set(heaviest(file, "tags")) == {f"t{n}" for n in range(7)}
+    assert sorted(map(str, top_weight_names(file, "user"))) == sorted(["12", "anna", LONG])
+    assert set(top_weight_names(file, "tags")) == {f"t{n}" for n in range(7)}
     store = tmp_path / "store"
     assert "anna" in admin("inspect", "fid", "1:anna", "-t", store)
     epoch = json.loads(admin("list", "-t", store, "--json"))["checkpoints"][-1]["epoch"]
@@ -97,7 +97,7 @@ def test_items_are_recommended_by_their_long_ids_but_placeholders_are_not(tmp_pa
         {**record, "item": item} for record, item in zip(records(len(items)), items, strict=True)
     ]
     file = shop_job(tmp_path, shown, serve=SERVE, train={"batch_size": 5, "shards": 2})
-    _, _, recommend = kept(file)
+    _, _, recommend = make_recommender(file)
     assert sorted(recommend(1, 20)) == sorted([*urls, str(2**64 - 2), "-7"])
     assert "item has IDs of up to 9,000 bytes" in run("job", "validate", file).stdout
 
@@ -110,7 +110,7 @@ def test_keeping_names_can_be_turned_on_and_off(tmp_path: Path) -> None:
         reset = ("--reset", "tags") if part == 2 else ()
         result = run("train", job(tmp_path, keep=keep), "--quiet", *reset)
         assert result.exit_code == 0, result.output
-        found = heaviest(job(tmp_path, keep=keep), "tags")
+        found = top_weight_names(job(tmp_path, keep=keep), "tags")
         assert len(found) == 7
         assert all((name is not None) == keep for name in found)
 

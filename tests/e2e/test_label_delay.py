@@ -16,17 +16,17 @@ from tests.e2e.jobs import write_job
 from tests.e2e.serving import serving
 from tests.e2e.test_closed_loop import LOOP
 from tests.e2e.test_counted_loop import REMEMBERED, inputs_of
-from tests.more import more
+from tests.more import extra_cases
 from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.events_service.client import EventsClient
-from trilith.ingest.joiner.delayed import KNOWN, column_of
+from trilith.ingest.joiner.delayed import KNOWN, delay_column
 from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.recipe.delay import waiting_folder as waiting_folder_of
 from trilith.job.warmup import ProcessRole, warm_up
 from trilith.ps.server.warmup import warm_up as warm_up_shard
@@ -58,7 +58,7 @@ def plan_of(folder, log=None, **sections):
         "event_time": {"column": "ts", "unit": "s"},
         "label": KNOWN_AT,
     }
-    return resolve(load_job(write_job(folder, **{**keys, **sections})))
+    return resolve_plan(load_job(write_job(folder, **{**keys, **sections})))
 
 
 class Replay:
@@ -71,7 +71,7 @@ class Replay:
         def observe(records, batch, probabilities):
             with lock:
                 self.offsets += records.sources()[1].tolist()
-                self.known_us += column_of(records.columns, KNOWN).tolist()
+                self.known_us += delay_column(records.columns, KNOWN).tolist()
                 self.served += probabilities.tolist()
                 self.inputs += [inputs_of(batch, row) for row in range(batch.size)]
             if stop_after is not None and len(self.offsets) >= stop_after:
@@ -115,7 +115,7 @@ def test_no_prediction_depends_on_a_label_that_had_not_arrived(tmp_path, most_de
     assert (first != second)[ts > now_s + 1_000].all()
 
 
-@pytest.mark.parametrize("delay", ["0s", *more(["10m"]), "30d"])
+@pytest.mark.parametrize("delay", ["0s", *extra_cases(["10m"]), "30d"])
 def test_random_labels_have_an_auc_of_one_half(tmp_path, delay):
     label = {"column": "click", "delay": delay}
     run = Replay(plan_of(tmp_path, clicks(6_000), label=label, **WITH_STATE))
@@ -134,7 +134,7 @@ def test_short_delay_barely_hurts_and_a_long_delay_hides_drift(tmp_path):
     assert long < 0.5 < short
 
 
-@pytest.mark.parametrize("shards", [1, *more([2])])
+@pytest.mark.parametrize("shards", [1, *extra_cases([2])])
 def test_resumed_replay_matches_an_uninterrupted_replay(tmp_path, shards):
     sections = {**WITH_STATE, "train": {"shards": shards}}
     whole = Replay(plan_of(tmp_path, clicks(), **sections))
@@ -217,10 +217,10 @@ def test_served_values_stay_until_no_checkpoint_needs_them(tmp_path, monkeypatch
     plan = plan_of(tmp_path, clicks(), store={"url": "kept"})
     Replay(plan)
     folder, [name] = waiting_folder_of(plan), plan.source.partitions()
-    folder.keep({name: 3_000, f"{name}#labels": 999})
-    assert len([*folder.of(name).glob("*.*")]) == 2 * 3
-    folder.keep({name: 3_000, f"{name}#labels": 3_000})
-    assert [file.name for file in folder.of(name).iterdir()] == ["ends"]
+    folder.retain_from({name: 3_000, f"{name}#labels": 999})
+    assert len([*folder.partition_folder(name).glob("*.*")]) == 2 * 3
+    folder.retain_from({name: 3_000, f"{name}#labels": 3_000})
+    assert [file.name for file in folder.partition_folder(name).iterdir()] == ["ends"]
 
 
 def test_spilling_to_disk_changes_nothing_and_is_cleaned_up(tmp_path, monkeypatch):
@@ -336,7 +336,7 @@ def test_replay_supports_lists_several_labels_and_sampled_negatives(tmp_path):
     assert np.isfinite(heads.served).all()
 
 
-@pytest.mark.parametrize("processes", [1, *more([2])])
+@pytest.mark.parametrize("processes", [1, *extra_cases([2])])
 def test_compare_scores_each_model_as_train_does(tmp_path, processes):
     expected = [
         Replay(
@@ -394,11 +394,11 @@ def test_the_replay_has_the_examples_and_metrics_of_the_closed_loop(tmp_path):
 
     def logged():
         source = LogSource(tmp_path / "events" / "impressions", follow=False)
-        return sum(source.records(name) for name in source.partitions())
+        return sum(source.count_records(name) for name in source.partitions())
 
     job = write_job(tmp_path, **{**LOOP, **model, "join": join, "serve": serve})
     with (
-        serving(resolve(load_job(job), follow=True), on_batch=observe) as run,
+        serving(resolve_plan(load_job(job), follow=True), on_batch=observe) as run,
         PredictClient(run.addresses, timeout_s=60.0) as predict,
         EventsClient(run.events_address) as events,
     ):

@@ -14,7 +14,7 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def test_mutually_exclusive_settings_are_rejected(
     tmp_path: Path, changes: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(JobFileError, match=re.escape(message)):
-        resolve(load_job(job(tmp_path, **changes)))
+        resolve_plan(load_job(job(tmp_path, **changes)))
 
 
 def shop(folder: Path, **changes: Any) -> Path:
@@ -158,7 +158,7 @@ def test_two_labels_are_trained_and_served_together(tmp_path: Path) -> None:
     assert np.exp(explained["logit"]) == pytest.approx(scored[2][1], rel=1e-3)
     assert "unknown label 'x'" in run("explain", file, "-c", "recipe=c2", "--label", "x").output
 
-    plan = resolve(load_job(file))
+    plan = resolve_plan(load_job(file))
     with LocalRun(plan, clock=SystemClock(), serve=True) as served:
         served.start_servers()
         with PredictClient(served.addresses, timeout_s=60.0) as client:
@@ -189,4 +189,4 @@ def test_settings_unsupported_with_several_labels_are_rejected(
     tmp_path: Path, changes: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(JobFileError, match=re.escape(message)):
-        resolve(load_job(shop(tmp_path, **changes)))
+        resolve_plan(load_job(shop(tmp_path, **changes)))

@@ -14,9 +14,9 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.opening.checkpoint import open_checkpoint
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.features.statistics import Statistics
-from trilith.model.fids import fid
+from trilith.model.fids import make_fid
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -68,7 +68,7 @@ def trained(folder: Path, files: dict[str, list[Click]], **train: Any) -> Plan:
         store={"url": str(folder / "store")},
         train={"batch_size": 7, **train},
     )
-    plan = resolve(parse_job(text))
+    plan = resolve_plan(parse_job(text))
     with LocalRun(plan, clock=ManualClock(), serve=False) as run:
         run.run()
     return plan
@@ -87,10 +87,12 @@ def assert_latest(plan: Plan, stream: list[Click]) -> None:
     columns = {"user": IDS, "item": IDS, "brand": nothing, "picture": nothing, "clicked": [0] * 12}
     examples = stored.spec.examples
     requested = examples.assemble(pa.record_batch(columns), np.full(len(IDS), START_US)).batch
-    batch = stored.predictor(ManualClock()).completed(requested)
-    assert batch.columns["brand"].fids.tolist() == [fid(3, brand) for brand in brands]
+    batch = stored.predictor(ManualClock()).enrich_batch(requested)
+    assert batch.columns["brand"].fids.tolist() == [make_fid(3, brand) for brand in brands]
     assert batch.dense[:, examples.features.layout.spans["picture"].start].tolist() == brands
-    assert batch.columns["before"].fids.tolist() == [fid(2, i) for own in histories for i in own]
+    assert batch.columns["before"].fids.tolist() == [
+        make_fid(2, i) for own in histories for i in own
+    ]
 
     statistics = examples.features.statistics
     assert statistics is not None

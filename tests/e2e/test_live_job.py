@@ -13,7 +13,7 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,7 +50,7 @@ def run_until(job: Path, steps: dict[int, Callable[[], None]], last: int) -> Run
         if progress.examples >= last:
             stop.set()
 
-    plan = resolve(load_job(job))
+    plan = resolve_plan(load_job(job))
     with LocalRun(plan, clock=SystemClock(), serve=False, on_progress=look) as run:
         return run.run(stop)
 
@@ -94,4 +94,4 @@ def test_settings_that_need_a_finite_stream_are_rejected(
     source = {"format": "jsonl", "path": "a.jsonl", "follow": True, **sections}
     text = job_text(source=source, label=LABEL, train={"passes": 2})
     with pytest.raises(JobFileError, match=message):
-        resolve(parse_job(text, file="job.yaml", folder=tmp_path))
+        resolve_plan(parse_job(text, file="job.yaml", folder=tmp_path))

@@ -23,7 +23,7 @@ from trilith.ingest.log.writer import LogSettings
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -34,8 +34,8 @@ TIMED = {"column": "event_ts_us", "unit": "us"}
 LABEL = {"column": "click"}
 
 
-def learned(job: Path) -> dict[str, Any]:
-    with LocalRun(resolve(load_job(job)), clock=ManualClock(), serve=False) as run:
+def run_job(job: Path) -> dict[str, Any]:
+    with LocalRun(resolve_plan(load_job(job)), clock=ManualClock(), serve=False) as run:
         return result(run, run.run())
 
 
@@ -54,7 +54,7 @@ def test_a_model_learns_the_same_from_a_file_and_from_a_log(tmp_path: Path, mode
                 log.append(batch)
             at += size
     found = [
-        learned(
+        run_job(
             write_job(
                 tmp_path,
                 source={"format": kind, "path": path},
@@ -81,12 +81,12 @@ def test_a_model_learns_the_same_through_the_events_service(tmp_path: Path) -> N
     with EventsServer(tmp_path / "events") as server:
         for chunk in source.read(source.partitions()[0], 0):
             server.streams.stream("clicks").append(chunk.columns)
-        there = resolve(load_job(file), events_at=server.address)
+        there = resolve_plan(load_job(file), events_at=server.address)
         assert isinstance(there.source, ServedLogSource)
         with LocalRun(there, clock=ManualClock(), serve=False) as run:
             found = result(run, run.run())
     assert found["examples"] == 3_000
-    assert found == learned(file)
+    assert found == run_job(file)
 
 
 def test_column_missing_from_all_records_is_rejected_with_its_key(tmp_path: Path) -> None:
@@ -96,7 +96,7 @@ def test_column_missing_from_all_records_is_rejected_with_its_key(tmp_path: Path
         )
     text = job_text(source={"format": "log", "path": "clicks"}, label=LABEL)
     with pytest.raises(JobFileError, match=r"no record has a column item_id, did you mean item\?"):
-        resolve(parse_job(text, file="job.yaml", folder=tmp_path))
+        resolve_plan(parse_job(text, file="job.yaml", folder=tmp_path))
 
 
 def test_closed_loop_restarts_even_if_a_feature_was_never_sent(tmp_path: Path) -> None:
@@ -111,7 +111,7 @@ def test_closed_loop_restarts_even_if_a_feature_was_never_sent(tmp_path: Path) -
 
     def opened(label: str) -> Plan:
         text = job_text(**loop, label={"column": label})
-        return resolve(parse_job(text, file="job.yaml", folder=tmp_path))
+        return resolve_plan(parse_job(text, file="job.yaml", folder=tmp_path))
 
     assert opened("click").examples.features.columns == ("user_id", "item_id")
     with pytest.raises(JobFileError, match="no record has a column clack, did you mean click"):
@@ -122,15 +122,15 @@ def test_missing_log_is_an_error_unless_it_is_followed(tmp_path: Path) -> None:
     text = job_text(source={"format": "log", "path": "clicks"}, label=LABEL)
     job = parse_job(text, file="job.yaml", folder=tmp_path)
     with pytest.raises(SourceError, match="holds no log"):
-        resolve(job)
-    assert getattr(resolve(job, follow=True).source, "is_live", False)
+        resolve_plan(job)
+    assert getattr(resolve_plan(job, follow=True).source, "is_live", False)
 
 
 def test_followed_log_rejects_multiple_passes(tmp_path: Path) -> None:
     text = job_text(source={"format": "log", "path": "clicks"}, label=LABEL, train={"passes": 2})
     job = parse_job(text, file="job.yaml", folder=tmp_path)
     with pytest.raises(JobFileError, match=r"train\.passes: .*source\.follow: false"):
-        resolve(job, follow=True)
+        resolve_plan(job, follow=True)
 
 
 @pytest.mark.system
@@ -155,7 +155,7 @@ def test_training_on_a_log_suggests_the_follow_setting(tmp_path: Path) -> None:
 def test_a_log_has_no_url(tmp_path: Path) -> None:
     text = job_text(source={"format": "log", "path": "s3://bucket/clicks"}, label=LABEL)
     with pytest.raises(JobFileError, match=r"source\.path: .*a local folder"):
-        resolve(parse_job(text, file="job.yaml", folder=tmp_path))
+        resolve_plan(parse_job(text, file="job.yaml", folder=tmp_path))
 
 
 @pytest.mark.system
@@ -171,12 +171,12 @@ def test_log_retains_the_records_needed_by_the_oldest_checkpoint(tmp_path: Path)
         label=LABEL,
         store={"url": "store", "keep": {"checkpoints": 1}},
     )
-    plan = resolve(load_job(job))
+    plan = resolve_plan(load_job(job))
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
         run.run()
-        store = run.coordinator.job.store.checkpoints("a test")
+        store = run.coordinator.job.store.require_store("a test")
         store.prune(dry_run=False)
-        with store.reading() as catalog:
+        with store.open_catalog() as catalog:
             [oldest, *_] = catalog.checkpoints()
     [needed] = oldest.positions.values()
     assert committed_offsets(tmp_path / "clicks") == {"small": needed}

@@ -21,12 +21,12 @@ from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.stream import open_stream
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.ps.shard.alignment import Window
-from trilith.tools.report.outcome import outcome
+from trilith.tools.report.outcome import run_results
 from trilith.worker.enrichment import EnrichingLearner
-from trilith.worker.stream.batching import Growth
+from trilith.worker.stream.batching import BatchSizeGrowth
 from trilith.worker.stream.reader import StreamRequest
 
 COUNT = "user view count 1w"
@@ -56,7 +56,7 @@ def trained(plan, on_batch):
     warm_up(plan)  # a worker that compiles for longer than train.max_wait would be left behind
     with LocalRun(plan, clock=SystemClock(), serve=False, on_batch=on_batch) as run:
         progress = run.run()
-        return progress, outcome("job", progress, run.metrics, None), run.job.snapshot()
+        return progress, run_results("job", progress, run.metrics, None), run.job.snapshot()
 
 
 class Inputs:
@@ -68,7 +68,9 @@ class Inputs:
 
     def __call__(self, _records, batch, _predictions):
         seconds = batch.event_ts_us // 10**6 - FIRST_S
-        logarithms = self._statistics.within(batch.dense)[:, self._statistics.names.index(COUNT)]
+        logarithms = self._statistics.inputs_view(batch.dense)[
+            :, self._statistics.names.index(COUNT)
+        ]
         # The logarithm is linear between powers of two.
         exponents = np.floor(logarithms.astype(float))
         counts = np.round(2 ** (exponents - 127) * (1 + logarithms - exponents)) - 1
@@ -147,9 +149,12 @@ def test_workers_ramp_up_and_train_on_each_example_once(monkeypatch):
 def test_batches_with_statistics_grow_with_several_workers():
     source = {"format": "synthetic", "records": 4_000, "partitions": 2}
     train = {"batch_size": 32, "workers": 2}
-    plan, sizes = resolve(parse_job(job_text(source=source, statistics="auto", train=train))), []
+    plan, sizes = (
+        resolve_plan(parse_job(job_text(source=source, statistics="auto", train=train))),
+        [],
+    )
     windows = Mock(window=lambda *_: Window(1 << 40), share=0.5)
-    plan = replace(plan, train=replace(plan.train, growth=Growth(8, 2)))
+    plan = replace(plan, train=replace(plan.train, growth=BatchSizeGrowth(8, 2)))
     for _, batches in open_stream(
         plan, SystemClock(), StreamRequest(["synthetic-0"], [{}], windows=windows)
     ):
@@ -160,7 +165,7 @@ def test_batches_with_statistics_grow_with_several_workers():
 @pytest.mark.system
 @pytest.mark.parametrize("layout", ["separate", "packed", "packed by another model"])
 def test_all_workers_train_on_the_logged_statistics(tmp_path, layout):
-    names = resolve(parse_job(job_text(statistics="auto"))).examples.features.statistics.names
+    names = resolve_plan(parse_job(job_text(statistics="auto"))).examples.features.statistics.names
     logged = ["another statistic", *reversed(names)] if "another" in layout else names
     sections, values = write_logged(tmp_path / "log", logged, 3_000, 3, packed="packed" in layout)
     job = write_job(
@@ -171,12 +176,12 @@ def test_all_workers_train_on_the_logged_statistics(tmp_path, layout):
         guard={"columns": {"record": {"min": 0}}},
         train={"batch_size": 64, "workers": 3, "shards": 2},
     )
-    plan = resolve(load_job(job))
+    plan = resolve_plan(load_job(job))
     found, workers = np.full((3_000, len(names)), np.nan, np.float32), set()
 
     def on_batch(records, batch, _predictions):
         numbers = records.columns.column("record").to_numpy()
-        found[numbers] = plan.examples.features.statistics.within(batch.dense)
+        found[numbers] = plan.examples.features.statistics.inputs_view(batch.dense)
         workers.add(threading.get_ident())
 
     trained(plan, on_batch)
@@ -211,7 +216,7 @@ def test_statistics_read_after_the_others_moved_on_are_discarded(monkeypatch):
     stream, seconds = shared_user([300, 300], "impression")
     plan = stream.plan(64, workers=2, shards=2, max_wait="1s")
     inputs, other_ended, hung = Inputs(plan), threading.Event(), []
-    prepare = EnrichingLearner.offer
+    prepare = EnrichingLearner.enqueue
 
     def hang_before_reading(learner, ready):
         [span] = ready.prepared.batch.spans
@@ -225,7 +230,7 @@ def test_statistics_read_after_the_others_moved_on_are_discarded(monkeypatch):
         if span.partition == "p1" and span.end == 600:
             other_ended.set()
 
-    monkeypatch.setattr(EnrichingLearner, "offer", hang_before_reading)
+    monkeypatch.setattr(EnrichingLearner, "enqueue", hang_before_reading)
     progress, _, _ = trained(plan, on_batch)
     assert (hung, progress.examples) == ([True], 2 * len(seconds))
     assert np.isnan(inputs.check_none_is_from_the_future(seconds)).any()

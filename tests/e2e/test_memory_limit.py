@@ -11,28 +11,30 @@ import trilith
 from tests.cluster.fleet import running
 from tests.cluster.fleet.counting import Occurrences, counts, newest
 from tests.e2e.jobs import write_job
-from tests.more import more
+from tests.more import extra_cases
 from trilith.base.errors import SpecError
 from trilith.cli.app import app
 from trilith.cluster.fleet.local import local_fleet
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.server import shard_restore
 from trilith.serving.client import PredictClient
 
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.parametrize("fleet", ["local", *more(["ray"])])
+@pytest.mark.parametrize("fleet", ["local", *extra_cases(["ray"])])
 def test_a_full_job_warns_serves_and_counts_once_through_a_failover(
     tmp_path, monkeypatch, request, fleet
 ):
     # Either memory leaves each of the two shards 500 rows of 32 bytes. One process holds three copies.
     if fleet == "local":
         monkeypatch.setattr(local_fleet, "memory_limit_bytes", lambda: 6 * 83_200)
-        started = running.in_this_process(tmp_path)
+        started = running.running_locally(tmp_path)
     else:
-        started = running.on_a_cluster(tmp_path, request.getfixturevalue("cluster"), memory=83_200)
+        started = running.running_on_cluster(
+            tmp_path, request.getfixturevalue("cluster"), memory=83_200
+        )
     with started as job:
         job.until(
             "both are full",
@@ -60,20 +62,20 @@ def test_a_full_job_warns_serves_and_counts_once_through_a_failover(
         job.stop()
     if fleet == "local":  # the fixture for Ray does not follow the log
         assert any("no longer grow" in message for message in job.said)
-    plan, manifest = resolve(load_job(tmp_path / "job.yaml")), newest(tmp_path)
+    plan, manifest = resolve_plan(load_job(tmp_path / "job.yaml")), newest(tmp_path)
     found, expected = counts(tmp_path, plan, manifest), Occurrences(plan).up_to(manifest.positions)
     assert 1_000 <= len(found) <= min(1_256, len(expected) / 3)
     assert found == {fid: expected[fid] for fid in found}
 
     monkeypatch.setattr(shard_restore, "memory_limit_bytes", lambda: (256 << 20) + 15_000)
     with pytest.raises(SpecError, match="give it more memory"):
-        shard_restore.restored_shard(pytest.fail, manifest, plan.shard_specs(2)[0], 2)
+        shard_restore.restore_shard(pytest.fail, manifest, plan.shard_specs(2)[0], 2)
     small = {"resources": {"replica": {"memory": 100_000}}}
     file = running.write_job(tmp_path, cluster=small)
-    assert "the served model has" in validated(file)
+    assert "the served model has" in run_validate(file)
 
 
-def validated(file):
+def run_validate(file):
     result = CliRunner().invoke(app, ["job", "validate", str(file), "--no-data"])
     return re.sub(r"\s+", " ", result.output) if result.exit_code else "accepted"
 
@@ -95,7 +97,7 @@ def test_validate_rejects_replicas_that_cannot_hold_the_model(tmp_path, keys, ex
         "resources": {"shard": {"memory": "80GiB"}, "replica": {"memory": "16GiB"}},
     }
     file = write_job(tmp_path, model={"kind": "fm", "dim": 8}, cluster=cluster, **keys)
-    assert expected in validated(file)
+    assert expected in run_validate(file)
 
 
 @pytest.mark.parametrize(("shards", "expected"), [(1, "room for 7.2 GiB"), (4, "accepted")])
@@ -103,7 +105,7 @@ def test_replica_needs_spare_memory_to_reload_one_shard(tmp_path, shards, expect
     cluster = {"shards": shards, "resources": {"replica": {"memory": "16GiB"}}}
     train = {"memory": f"{12 // shards}GiB"}
     file = write_job(tmp_path, model={"kind": "fm", "dim": 8}, cluster=cluster, train=train)
-    assert expected in validated(file)
+    assert expected in run_validate(file)
 
 
 @pytest.mark.parametrize("on_full", ["refuse", "evict"])
@@ -127,8 +129,8 @@ def test_every_training_mode_respects_the_memory_limit(how, on_full):
     with pytest.warns(trilith.DataWarning, match="reached its memory limit") as warned:
         learn()
     assert len(warned) == 1
-    shards = model._engine("shards").shards
-    assert all(1 <= shard.budget.fill <= 1.25 for shard in shards)
+    shards = model._require_engine("shards").shards
+    assert all(1 <= shard.budget.used_fraction <= 1.25 for shard in shards)
     tables = [shard.table("default").stats() for shard in shards]
     lost = "rows_evicted" if on_full == "evict" else "occurrences_refused"
     assert sum(table.rows + getattr(table, lost) for table in tables) == 900
@@ -141,7 +143,7 @@ def test_a_full_recommender_keeps_recommending(on_full):
     items = [f"i{n if n % 2 else n % 30}" for n in range(2_000)]
     with pytest.warns(trilith.DataWarning, match="reached its memory limit"):
         model.fit({"user": [f"u{n // 5}" for n in range(2_000)], "item": items})
-    assert 1 <= model._engine("shards").shards[0].budget.fill <= 1.1
+    assert 1 <= model._require_engine("shards").shards[0].budget.used_fraction <= 1.1
     for user in ("u0", "u399"):
         assert len(model.recommend({"user": user}, k=5).items) == 5
 
@@ -157,7 +159,7 @@ def test_default_model_keeps_the_pair_counts_of_retained_ids(is_single):
     model = trilith.Model(label="click", features=features, memory="100KiB")
     with pytest.warns(trilith.DataWarning, match="reached its memory limit"):
         model.fit(visits(0))
-    pairs = model._engine("shards").shards[0].table("@pairs")
+    pairs = model._require_engine("shards").shards[0].table("@pairs")
     kept, new, old = pairs.export().fids, visits(10_000), {"visitor": [-1] * 10, "item": range(10)}
     before = model.predict(old)
     if is_single:

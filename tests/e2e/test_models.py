@@ -9,7 +9,14 @@ import pytest
 
 from tests.conditions import until
 from tests.e2e.jobs import job_text
-from tests.e2e.served_models import DEADLINE_S, is_ready, learned, plan_of, source_of, visited
+from tests.e2e.served_models import (
+    DEADLINE_S,
+    background_requests,
+    is_ready,
+    plan_of,
+    source_of,
+    train_model,
+)
 from tests.e2e.serving import serving
 from trilith.base.errors import NoCheckpointError, NoStoreError, PsError, SpecError
 from trilith.ps.store.serving_record import ModelSource
@@ -22,9 +29,9 @@ pytestmark = pytest.mark.system
 
 
 def test_challenger_is_promoted_and_demoted_under_traffic(tmp_path: Path) -> None:
-    candidate = learned(tmp_path, "candidate", model={"kind": "fm", "dim": 4})
+    candidate = train_model(tmp_path, "candidate", model={"kind": "fm", "dim": 4})
     champion = source_of(tmp_path, "champion")
-    with serving(plan_of(champion, tmp_path)) as run, visited(run.addresses) as answers:
+    with serving(plan_of(champion, tmp_path)) as run, background_requests(run.addresses) as answers:
         target = run.target
         [alone] = target.models()
         assert (alone.name, alone.label, alone.share) == ("champion", "live", 1.0)
@@ -45,7 +52,7 @@ def test_challenger_is_promoted_and_demoted_under_traffic(tmp_path: Path) -> Non
         with pytest.raises(SpecError, match="promote another model first"):
             target.remove_model("candidate")
     # The choice outlasts the job, and nobody is answered by the old model in between.
-    with serving(plan_of(champion, tmp_path)) as run, visited(run.addresses) as answers:
+    with serving(plan_of(champion, tmp_path)) as run, background_requests(run.addresses) as answers:
         until(lambda: answers["candidate"] > 10)
         assert set(answers) == {"candidate"}
         run.target.promote("champion", max_behind_s=60.0)
@@ -56,7 +63,7 @@ def test_challenger_is_promoted_and_demoted_under_traffic(tmp_path: Path) -> Non
 
 def test_unservable_model_is_rejected_with_a_suggested_fix(tmp_path: Path) -> None:
     segment = {"name": "segment", "kind": "categorical", "column": "user_segment"}
-    wider = learned(tmp_path, "wider", features=[segment])
+    wider = train_model(tmp_path, "wider", features=[segment])
     with serving(plan_of(source_of(tmp_path, "champion"), tmp_path)) as run:
         target = run.target
 
@@ -77,7 +84,7 @@ def test_unservable_model_is_rejected_with_a_suggested_fix(tmp_path: Path) -> No
         band = {"band": {"function": "no_such_module:f", "of": {"user_id": "number"}}}
         rejected(source_of(tmp_path, "new", computed=band), SpecError, "cannot load new code")
         rejected(wider, SpecError, "reads user_segment, which no served model reads")
-        past = learned(tmp_path, "past", source={"format": "synthetic", "records": 500})
+        past = train_model(tmp_path, "past", source={"format": "synthetic", "records": 500})
         target.add_model(past, 0.0, new_columns=False)
         until(lambda: is_ready(target, "past"))
         until(lambda: bool(run.coordinator.is_finished))

@@ -14,7 +14,7 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -54,7 +54,7 @@ def auc(clicks: pa.Table, folder: Path, number: F64 | None, **scale: Any) -> flo
     }
     file = folder / "job.yaml"
     file.write_text(yaml.safe_dump(job))
-    with LocalRun(resolve(load_job(file)), clock=SystemClock(), serve=False) as run:
+    with LocalRun(resolve_plan(load_job(file)), clock=SystemClock(), serve=False) as run:
         found = run.run().auc
     assert found is not None
     return found

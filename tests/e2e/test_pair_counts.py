@@ -108,14 +108,18 @@ def test_a_closed_loop_trains_on_the_served_counts_and_updates_them(tmp_path, mo
 
     def recorded(method, into):
         def call(self, batch, *others):
-            into.extend(self.within(batch.dense).tolist())
+            into.extend(self.inputs_view(batch.dense).tolist())
             return method(self, batch, *others)
 
         return call
 
     with trilith.Job(paired_job(tmp_path, **LOOP, **changes)).serve() as loop:
-        monkeypatch.setattr(PairCounts, "logged", recorded(PairCounts.logged, served))
-        monkeypatch.setattr(PairCounts, "as_served", recorded(PairCounts.as_served, trained))
+        monkeypatch.setattr(
+            PairCounts, "logged_columns", recorded(PairCounts.logged_columns, served)
+        )
+        monkeypatch.setattr(
+            PairCounts, "with_served_values", recorded(PairCounts.with_served_values, trained)
+        )
         low, high = loop.predict({"user": 0}, candidates, timeout_s=60.0).probabilities
         assert low < 0.3 < 0.7 < high
 

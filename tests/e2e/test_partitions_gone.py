@@ -11,10 +11,10 @@ from tests.e2e.plans import Job, plan_of
 from trilith.cluster.coordinator.stream_state import uneven_partitions
 from trilith.ingest.errors import SourceError
 from trilith.job import load_job
-from trilith.job.opening.stream import passes
-from trilith.job.planner import resolve
+from trilith.job.opening.stream import iter_passes
+from trilith.job.planner import resolve_plan
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.manifest import Manifest, ShardChain
 from trilith.worker.stream.reader import LOST, StreamRequest
 
@@ -43,7 +43,7 @@ def plan_for(logs: Path) -> Plan:
         "label": {"column": "click"},
         "features": [{"name": "user", "kind": "categorical"}],
     }
-    return resolve(load_job(write_job(logs.parent, **settings)))
+    return resolve_plan(load_job(write_job(logs.parent, **settings)))
 
 
 def checkpoint(*positions: Positions) -> Manifest:
@@ -51,7 +51,13 @@ def checkpoint(*positions: Positions) -> Manifest:
     at = Cursor(7, 1)
     chains = tuple(ShardChain(i, at, (), offsets) for i, offsets in enumerate(positions))
     return Manifest(
-        at, "m", describe(plan_of(Job()).shards), chains, positions[0], event_ts_us=0, created_us=0
+        at,
+        "m",
+        describe_model(plan_of(Job()).shards),
+        chains,
+        positions[0],
+        event_ts_us=0,
+        created_us=0,
     )
 
 
@@ -65,7 +71,7 @@ def test_deleted_file_records_missing_from_a_shard_are_counted_as_lost(logs: Pat
     first, second = plan_for(logs).source.partitions()
     (logs / "1.csv").unlink()
     states = [{first: 30, second: 10}, {first: 12, second: 10}]
-    [(_, stream)] = passes(plan_for(logs), StreamRequest([first, second], states))
+    [(_, stream)] = iter_passes(plan_for(logs), StreamRequest([first, second], states))
     found: list[MicroBatch] = []
     with pytest.raises(SourceError, match=r"1\.csv at record \d+: the file is gone"):
         found.extend(stream)

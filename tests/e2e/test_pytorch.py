@@ -13,20 +13,20 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.cluster.fleet.local.operated import at_rest, caught_up
+from tests.cluster.fleet.local.operated import wait_for_replicas, wait_until_paused
 from tests.conditions import until
 from tests.e2e.exported import check_export
 from tests.e2e.jobs import TORCH
-from tests.e2e.served_models import is_ready, learned, plan_of, source_of, visited
+from tests.e2e.served_models import background_requests, is_ready, plan_of, source_of, train_model
 from tests.e2e.serving import serving
-from tests.e2e.shop import ITEM, PRICE, USER, query, records, shop_job, stored, train
+from tests.e2e.shop import ITEM, PRICE, USER, open_job_store, query, records, shop_job, train
 from tests.model.gradients import check_gradients
 from tests.model.references import example_batch, random_inputs
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.models.torch_onnx import Runtime
 from trilith.ps.dense.store import DenseStore
 from trilith.serving.client import PredictClient
@@ -41,7 +41,7 @@ ASKED = {"user_id": 1}, [{"item_id": item} for item in range(9)]
 
 
 def test_gradients_match_central_differences(tmp_path) -> None:
-    plan = resolve(load_job(shop_job(tmp_path, model=TORCH)))
+    plan = resolve_plan(load_job(shop_job(tmp_path, model=TORCH)))
     model, layout, rng = (
         plan.make_model().core,
         plan.examples.features.layout,
@@ -49,7 +49,7 @@ def test_gradients_match_central_differences(tmp_path) -> None:
     )
     batch = replace(example_batch(rng, layout, 9), labels=np.zeros(9, np.float32))
     inputs = random_inputs(rng, model, layout, batch)
-    inputs = replace(inputs, dense=DenseStore(plan.shards[0].dense, 0).values())
+    inputs = replace(inputs, dense=DenseStore(plan.shards[0].dense, 0).copy_weights())
     assert inputs.dense["module.layers.4.weight"].tolist() == [1] * 8, (
         "it begins as the module says"
     )
@@ -95,7 +95,10 @@ def test_run_resumed_with_other_shards_matches_an_uninterrupted_run(tmp_path) ->
             train(job)
         return {
             name: weights.tolist()
-            for name, weights in stored(job).read_replica(SystemClock()).read({}).dense.items()
+            for name, weights in open_job_store(job)
+            .read_replica(SystemClock())
+            .read({})
+            .dense.items()
         }
 
     whole = dense_after("whole", (601, 1))
@@ -110,7 +113,7 @@ def test_onnx_runtime_matches_pytorch_in_a_server_and_after_export(tmp_path, mon
     keys = {"label": None, "labels": labels, "train": {"batch_size": 50, "floor": False}}
     job = shop_job(tmp_path, model={**TORCH, "served_by": "onnx"}, **keys)
     check_export(job)
-    predictor = stored(job).predictor(SystemClock())
+    predictor = open_job_store(job).predictor(SystemClock())
     requested = query(predictor, {}, records(30))
     by_torch = predictor.predict(requested).probabilities
     predictor.warm_up_model()
@@ -124,7 +127,7 @@ def test_onnx_runtime_matches_pytorch_in_a_server_and_after_export(tmp_path, mon
 def test_unexportable_module_is_served_by_pytorch_and_this_is_logged(tmp_path, caplog) -> None:
     job = shop_job(tmp_path, model={**DOES, "arguments": {"what": "branch"}})
     train(job)
-    assert 0 < stored(job).predictor(SystemClock()).warm_up_model().probabilities[0] < 1
+    assert 0 < open_job_store(job).predictor(SystemClock()).warm_up_model().probabilities[0] < 1
     assert "Does cannot be exported to ONNX: " in caplog.text
 
 
@@ -143,9 +146,9 @@ def test_rollback_restores_the_earlier_predictions(tmp_path) -> None:
 
         until(lambda: run.progress().examples, "something is learned")
         run.target.pause("training")
-        at_rest(run)
+        wait_until_paused(run)
         snapshot = run.target.create_snapshot("then")
-        caught_up(run)
+        wait_for_replicas(run)
         then = respond()
         run.target.resume("training")
         until(lambda: respond() != then, "it has learned more")
@@ -156,11 +159,11 @@ def test_rollback_restores_the_earlier_predictions(tmp_path) -> None:
 
 @pytest.mark.system
 def test_allowlisted_module_is_promoted_without_a_failed_request(tmp_path) -> None:
-    candidate = learned(tmp_path, "next", model=TORCH)
+    candidate = train_model(tmp_path, "next", model=TORCH)
     own = plan_of(
         source_of(tmp_path, "own", serve={**SERVE, "modules": [TORCH["module"]]}), tmp_path
     )
-    with serving(own) as run, visited(run.addresses) as answers:
+    with serving(own) as run, background_requests(run.addresses) as answers:
         run.target.add_model(candidate, 0.0, new_columns=False)
         until(lambda: is_ready(run.target, "next"), "it is ready")
         run.target.promote("next", max_behind_s=1e12)
@@ -202,4 +205,4 @@ def test_challenger_cannot_load_new_code_into_running_servers(tmp_path) -> None:
 )
 def test_module_errors_are_reported_before_startup(tmp_path, model, says) -> None:
     with pytest.raises(JobFileError, match=says):
-        resolve(load_job(shop_job(tmp_path, records(1), model=DOES | model)))
+        resolve_plan(load_job(shop_job(tmp_path, records(1), model=DOES | model)))

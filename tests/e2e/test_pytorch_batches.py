@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from tests.e2e.exported import check_export
-from tests.e2e.shop import BEFORE, ITEM, USER, query, records, shop_job, stored, train
+from tests.e2e.shop import BEFORE, ITEM, USER, open_job_store, query, records, shop_job, train
 from trilith.base.clock import SystemClock
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
 
 torch = pytest.importorskip("torch", reason="the extra torch is not installed")
@@ -28,7 +28,7 @@ def test_empty_histories_and_single_examples_are_trained_on_and_served(tmp_path,
     job = module_job(tmp_path, records(31), "Sequence", {"how": how}, train={"batch_size": 10})
     progress = train(job)[1]
     assert (progress.examples, dict(progress.quarantined)) == (31, {})
-    predictor = stored(job).predictor(SystemClock())
+    predictor = open_job_store(job).predictor(SystemClock())
     examples = [{"user": "new", "item": "i7"}, *records(3)]
     together = predictor.predict(query(predictor, {}, examples)).probabilities
     alone = [
@@ -57,11 +57,11 @@ def test_the_export_of_a_sequence_model_agrees_with_the_server(tmp_path, how) ->
 )
 def test_invalid_module_is_rejected_with_a_suggested_fix(tmp_path, arguments, says) -> None:
     with pytest.raises(JobFileError, match=says):
-        resolve(load_job(module_job(tmp_path, records(1), "Sequence", arguments)))
+        resolve_plan(load_job(module_job(tmp_path, records(1), "Sequence", arguments)))
 
 
 def test_a_module_that_fails_on_an_unknown_id_is_reported(tmp_path, caplog) -> None:
-    resolve(load_job(module_job(tmp_path, records(1), "Sequence", {"how": "unit_item"})))
+    resolve_plan(load_job(module_job(tmp_path, records(1), "Sequence", {"how": "unit_item"})))
     assert "returns NaN or infinity for inputs of zeros" in caplog.text
 
 
@@ -79,7 +79,9 @@ def test_batch_norm_keeps_variance_between_users_with_one_slate_per_batch(tmp_pa
     features = [USER, {"name": "age", "kind": "numeric", "scale": 1}]
     job = module_job(tmp_path, shown, "Normalized", features=features, train={"batch_size": slate})
     train(job)
-    _, variance = stored(job).read_replica(SystemClock()).read({}).dense["buffer.norm.running_var"]
+    _, variance = (
+        open_job_store(job).read_replica(SystemClock()).read({}).dense["buffer.norm.running_var"]
+    )
     assert 3 < variance < 5, "the ages 0 and 4 have the variance 4"
 
 

@@ -19,7 +19,13 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from tests.e2e.ray_up.cluster import ROOT, Cluster, build_wheel, lend_compiled_kernels, missing_here
+from tests.e2e.ray_up.cluster import (
+    ROOT,
+    Cluster,
+    build_wheel,
+    copy_compiled_kernels,
+    install_requirements,
+)
 from tests.e2e.ray_up.machines import CannotIsolateError
 from tests.ray_cluster import SETTINGS, shipped_settings
 from trilith.base import PACKAGE_ROOT
@@ -57,7 +63,7 @@ ASKED = 40
 ON_HEAD = "~/trilith/jobs/job.yaml"
 
 
-def tried() -> str:
+def inputs_digest() -> str:
     """A digest of what only this test tries: the configs, what is packed and with what it is installed, and itself."""
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     del settings["project"]["optional-dependencies"]
@@ -83,7 +89,7 @@ def tried() -> str:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    if why := missing_here():
+    if why := install_requirements():
         pytest.skip(why)
     return build_wheel(tmp_path_factory.mktemp("wheel"))
 
@@ -121,7 +127,7 @@ def status_of(cluster: Cluster, store: Path) -> str:
 @pytest.mark.skipif(
     "TRILITH_FAULTS" not in os.environ
     and PASSED.exists()
-    and PASSED.read_text().strip() == tried(),
+    and PASSED.read_text().strip() == inputs_digest(),
     reason="nothing that it tries has changed since it passed",
 )
 def test_cluster_starts_trains_and_shuts_down(begin: Callable[..., Cluster]) -> None:
@@ -136,7 +142,7 @@ def test_cluster_starts_trains_and_shuts_down(begin: Callable[..., Cluster]) -> 
     up = cluster.ray("up", "--yes", deadline_s=400.0)
     assert up.code == 0, up.output
     assert "trilith 0." in up.output
-    lend_compiled_kernels(head.home / "trilith/venv")
+    copy_compiled_kernels(head.home / "trilith/venv")
 
     trained = cluster.ray(
         "submit", script, "train", ON_HEAD, "--cluster", "auto", "--plain", deadline_s=400.0
@@ -146,7 +152,7 @@ def test_cluster_starts_trains_and_shuts_down(begin: Callable[..., Cluster]) -> 
     assert list((store / "commits").iterdir())
 
     # Beside what an operator looks at, the job goes on from what was learned, and answers.
-    serving = cluster.begin_ray("exec", f"trilith serve {ON_HEAD} --cluster auto --plain")
+    serving = cluster.start_ray_command("exec", f"trilith serve {ON_HEAD} --cluster auto --plain")
     status = status_of(cluster, store)
     assert re.search(rf'"examples":\s*{RECORDS}\b', status), status
     # Ray and the operator's shell both have the shipped settings.
@@ -161,7 +167,7 @@ def test_cluster_starts_trains_and_shuts_down(begin: Callable[..., Cluster]) -> 
     down = cluster.ray("down", "--yes", deadline_s=200.0)
     assert down.code == 0, down.output
     assert head.processes() == []
-    PASSED.write_text(f"{tried()}\n")
+    PASSED.write_text(f"{inputs_digest()}\n")
 
 
 @pytest.mark.parametrize("name", ["config.yaml", "config.local.yaml"])

@@ -16,9 +16,9 @@ from tests.e2e.shop import ITEM, USER, records, shop_job, train
 from trilith.base.errors import SpecError
 from trilith.job import load_job
 from trilith.job.model_spec import TrainedModel
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
 
 pytestmark = pytest.mark.system
@@ -58,7 +58,7 @@ def saved_recipe(model, folder):
     return recipe_in(folder / "store")
 
 
-def reported(command, job, *options):
+def reported_recipe(command, job, *options):
     """Run a command, and return the recipe in its JSON file."""
     result = run(command, job, "--json", job.parent / "out.json", "--no-report", *options)
     assert result.exit_code == 0, result.output
@@ -80,7 +80,11 @@ def test_validate_train_backtest_and_model_resolve_the_same_recipe(tmp_path, cha
     job, model = job_in(tmp_path, **changes), fitted(**changes.get("train", {}))
     validated = json.loads(run("job", "validate", job, "--json").stdout)["recipe"]
     assert validated["statistics"]["value"]["roles"]["who"] == ("user" if changes else None)
-    assert reported("train", job) == reported("backtest", job, "--every", "10m") == validated
+    assert (
+        reported_recipe("train", job)
+        == reported_recipe("backtest", job, "--every", "10m")
+        == validated
+    )
     assert saved_recipe(model, tmp_path / "saved") == recipe_in(tmp_path / "store")
     assert validated["statistics"]["reason"] in model.report()
 
@@ -106,7 +110,7 @@ def test_new_slate_column_changes_training_but_not_checkpoint_scores(tmp_path):
 
     train(job := job_in(tmp_path))
     assert scores(job, "before.csv") == scores(job_in(tmp_path, **SLATES), "after.csv")
-    assert reported("train", job)["slates"]["summary"] == "by page"
+    assert reported_recipe("train", job)["slates"]["summary"] == "by page"
 
 
 def test_copies_of_a_model_keep_the_roles_that_came_from_its_data(tmp_path):
@@ -128,6 +132,6 @@ def test_copies_of_a_model_keep_the_roles_that_came_from_its_data(tmp_path):
 
 @pytest.mark.parametrize("recipe", ['{"version": 99}', '{"stacking": 1}'])
 def test_a_recipe_of_a_newer_release_is_rejected(tmp_path, recipe):
-    plan = resolve(load_job(job_in(tmp_path)))
+    plan = resolve_plan(load_job(job_in(tmp_path)))
     with pytest.raises(SpecError, match="upgrade Trilith"):
-        plan.fitted(TrainedModel(replace(describe(plan.shards), recipe=recipe)))
+        plan.with_stored_model(TrainedModel(replace(describe_model(plan.shards), recipe=recipe)))

@@ -18,22 +18,22 @@ from tests.e2e.shop import (
     ITEM,
     ITEMS,
     USER,
-    described,
+    item_attributes,
+    open_job_store,
     query,
     records,
     shop_job,
-    stored,
     train,
 )
-from tests.e2e.test_closed_loop import LOOP, looping
+from tests.e2e.test_closed_loop import LOOP, running_loop
 from tests.e2e.test_counted_loop import REMEMBERED
-from tests.more import more
+from tests.more import extra_cases
 from trilith import Between, Client, Not
 from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.serving.client import PredictClient
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import RequestRefusedError
@@ -52,10 +52,10 @@ FM = {"kind": "fm", "dim": 4}
 ALL = [f"i{item}" for item in range(ITEMS)]
 
 
-def kept(job, **settings):
+def make_recommender(job, **settings):
     """Of what a job learns: a predictor, a keeper that has caught up, and what recommends."""
     train(job)
-    predictor = stored(job).predictor(SystemClock())
+    predictor = open_job_store(job).predictor(SystemClock())
     recommender = Recommender(
         predictor, RecommendSettings("item", **settings), SystemClock(), 1_000
     )
@@ -71,11 +71,11 @@ def kept(job, **settings):
 
 def catch_up(keeper) -> None:
     keeper.look()
-    while keeper.catch_up() or keeper.sweep() or keeper.regroup():
+    while keeper.catch_up() or keeper.refresh_next_chunk() or keeper.rebuild_index_step():
         pass
 
 
-def ordered(items, prediction):
+def rank_items(items, prediction):
     return [items[at] for at in np.argsort(-prediction.probabilities)]
 
 
@@ -101,12 +101,14 @@ def ordered(items, prediction):
     ids=["logistic", "fm on three shards", "fm, calibrated", "deepfm with statistics", "dcn"],
 )
 def test_recommendations_match_the_top_predictions(tmp_path, changes, shortlist) -> None:
-    predictor, _, recommend = kept(shop_job(tmp_path, serve=SERVE, **changes), shortlist=shortlist)
+    predictor, _, recommend = make_recommender(
+        shop_job(tmp_path, serve=SERVE, **changes), shortlist=shortlist
+    )
     for user in (0, 1, 5, "nobody"):
         everything = predictor.predict(
             query(predictor, {"user": user}, [{"item": item} for item in ALL])
         )
-        assert recommend(user, 3) == ordered(ALL, everything)[:3]
+        assert recommend(user, 3) == rank_items(ALL, everything)[:3]
 
 
 @pytest.mark.parametrize("exact_up_to", [None, 1])
@@ -117,7 +119,7 @@ def test_stale_catalog_returns_no_expired_or_changed_items(tmp_path, exact_up_to
         "model": FM,
         "serve": SERVE,
     }
-    predictor, keeper, recommend = kept(
+    predictor, keeper, recommend = make_recommender(
         shop_job(tmp_path, records(600), **settings), shortlist=1, exact_up_to=exact_up_to
     )
     assert (keeper.groups is None) == (exact_up_to is None)
@@ -137,7 +139,7 @@ def test_stale_catalog_returns_no_expired_or_changed_items(tmp_path, exact_up_to
     ]
     job = shop_job(tmp_path, records(600) + later, **settings)
     train(job)
-    predictor.replica.switch(stored(job).read_replica(SystemClock())._published.shards)
+    predictor.replica.switch(open_job_store(job).read_replica(SystemClock())._published.shards)
     for user in range(12):
         assert {*recommend(user, 5)} == {"i0", "i5", "i10", "i15", "i1"}
         assert recommend(user, 1, {"brand": "b0"}) == ["i0"]
@@ -150,7 +152,10 @@ def test_stale_catalog_returns_no_expired_or_changed_items(tmp_path, exact_up_to
 def shop(tmp_path_factory):
     job = shop_job(tmp_path_factory.mktemp("shop"), model=FM, serve=SERVE)
     train(job)
-    with serving(resolve(load_job(job))) as run, Client(run.addresses, timeout_s=60.0) as client:
+    with (
+        serving(resolve_plan(load_job(job))) as run,
+        Client(run.addresses, timeout_s=60.0) as client,
+    ):
         until(lambda: client.recommend({}).among == ITEMS, "all items are known")
         yield client, run.addresses[0]
 
@@ -178,8 +183,8 @@ def test_filters_histories_and_exclusions_return_the_best_remaining_items(
     everything = client.predict({"user": 3}, [{"item": item} for item in ALL])
     best = [
         item
-        for item in ordered(ALL, everything)
-        if passes(described(int(item[1:]))) and item not in had
+        for item in rank_items(ALL, everything)
+        if passes(item_attributes(int(item[1:]))) and item not in had
     ]
     for k in (3, ITEMS):
         found = client.recommend({"user": 3}, k, where=where, exclude=best[:1])
@@ -210,7 +215,7 @@ def test_invalid_request_error_suggests_a_fix(shop, requested, says) -> None:
 
 def test_load_test_requests_have_vectors_that_the_model_accepts(shop) -> None:
     with PredictClient(shop[1], timeout_s=60.0) as client:
-        requests = SyntheticRequests().requests(
+        requests = SyntheticRequests().generate(
             client.get_model().features, np.random.default_rng(1)
         )
         assert len(client.send(next(requests)).probabilities) == 100
@@ -246,11 +251,11 @@ def test_command_output_matches_the_client_response(shop) -> None:
         assert CliRunner().invoke(app, [*command, "-w", wrong]).exit_code == 2
 
 
-@pytest.mark.parametrize("processes", [1, *more([2])])
+@pytest.mark.parametrize("processes", [1, *extra_cases([2])])
 def test_new_items_are_recommended_and_feedback_updates_the_results(tmp_path, processes) -> None:
     serve = {**LOOP["serve"], "recommend": {"item": "item"}, "processes": processes}
     with (
-        looping(tmp_path, features=REMEMBERED, serve=serve) as (run, _),
+        running_loop(tmp_path, features=REMEMBERED, serve=serve) as (run, _),
         Client(run.addresses, run.events_address, timeout_s=60.0) as client,
     ):
         assert client.recommend({"user_id": 1}).items == ()
@@ -273,4 +278,4 @@ def test_a_job_that_cannot_recommend_is_rejected() -> None:
         ({**SERVE, "parts": 2}, "needs all embeddings"),
     ):
         with pytest.raises(JobFileError, match=says):
-            resolve(parse_job(job_text(serve=serve)))
+            resolve_plan(parse_job(job_text(serve=serve)))

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 import trilith
 from tests.cluster.fleet.counting import item_events
-from tests.cluster.fleet.local.operated import caught_up, rows_of
+from tests.cluster.fleet.local.operated import rows_of, wait_for_replicas
 from tests.conditions import until
 from tests.e2e.jobs import write_job
 from tests.e2e.serving import serving
@@ -18,9 +18,9 @@ from trilith.base.clock import SystemClock
 from trilith.cli.admin.app import app as ps_admin
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
-from trilith.model.fids import fid
+from trilith.model.fids import make_fid
 from trilith.model.recommender.tables import ITEMS, NEIGHBORS, SEEN, USERS
 from trilith.serving.client import PredictClient
 
@@ -47,7 +47,7 @@ def walks(users=300):
     return [(user + 1, item, FIRST_S + 2 * at) for at, (user, item) in enumerate(pairs)]
 
 
-def then(events, pairs, pause_s=0):
+def append_events(events, pairs, pause_s=0):
     last_s = events[-1][2] + pause_s
     return [*events, *((*pair, last_s + 1 + at) for at, pair in enumerate(pairs))]
 
@@ -65,7 +65,7 @@ def plan_of(folder, events, file_of=lambda *_: 0, **changes):
         "train": {"batch_size": 50, "shards": 2},
         "serve": SERVE,
     }
-    return resolve(load_job(write_job(folder, **keys | changes)))
+    return resolve_plan(load_job(write_job(folder, **keys | changes)))
 
 
 def trained(plan, read=LocalRun.digest, **options):
@@ -80,7 +80,7 @@ def state_of(run):
     return {
         (table.name, key): row.tobytes()
         for table in run.coordinator.job.layout.specs[0].tables
-        if table.is_state
+        if table.is_state_table
         for rows in rows_of(run, table.name)
         for key, row in zip(rows.fids.tolist(), rows.weights, strict=True)
     }
@@ -99,8 +99,8 @@ def wait_until_served(client, events):
     ids=["defaults", "two processes, quantized"],
 )
 def test_served_job_recommends_next_items_and_excludes_seen_ones(tmp_path, changes):
-    events = then(walks(), [(1_000 + n, BESTSELLER) for n in range(150)])
-    events = then(events, [(COLLECTOR, item) for item in RING[:30]] + [(5_000, RING[40])])
+    events = append_events(walks(), [(1_000 + n, BESTSELLER) for n in range(150)])
+    events = append_events(events, [(COLLECTOR, item) for item in RING[:30]] + [(5_000, RING[40])])
     plan = plan_of(tmp_path, events, **changes)
     with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
         wait_until_served(client, events)
@@ -112,7 +112,7 @@ def test_served_job_recommends_next_items_and_excludes_seen_ones(tmp_path, chang
         stranger = client.recommend({"user": "stranger"}, 1)
         assert (stranger.items, stranger.reasons) == ((str(BESTSELLER),), ("popular",))
 
-        caught_up(run)
+        wait_for_replicas(run)
         [process] = run.fleet.replica_processes
         state = state_of(run)
         for (table, key), bits in state.items():
@@ -133,7 +133,9 @@ def test_appended_events_change_the_recommendations(tmp_path):
         "serve": SERVE,
     }
     before = walks()
-    after = then(before, [(2_000 + n, item) for n in range(100) for item in (RING[3], BESTSELLER)])
+    after = append_events(
+        before, [(2_000 + n, item) for n in range(100) for item in (RING[3], BESTSELLER)]
+    )
     with trilith.Job(job).serve() as loop:
         until(lambda: loop.recommend({"user": 1}).items == (), "the empty model is served")
         for events, wanted in ((before, RING[4]), (after[len(before) :], BESTSELLER)):
@@ -146,8 +148,8 @@ def test_appended_events_change_the_recommendations(tmp_path):
 def test_idle_users_and_items_expire_from_every_table(tmp_path):
     features = [{**feature, "ttl": "1h"} for feature in FEATURES]
     # The first item of the ring stays alive, and so do its lists, which name expired items.
-    events = then(walks(), [(5_000, RING[0])] * 50, pause_s=3_000)
-    events = then(events, [(5_001, BESTSELLER), (1, 8)], pause_s=3_000)
+    events = append_events(walks(), [(5_000, RING[0])] * 50, pause_s=3_000)
+    events = append_events(events, [(5_001, BESTSELLER), (1, 8)], pause_s=3_000)
     train = {"batch_size": 50, "shards": 2, "max_jump": None}
     plan = plan_of(tmp_path, events, features=features, train=train)
     with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
@@ -211,7 +213,7 @@ def test_several_workers_count_each_event_and_each_pair(tmp_path):
     _, sums, hit_rate = trained(plan_of(tmp_path, events, by_user), totals)
     plan = plan_of(tmp_path, events, by_user, train={"batch_size": 50, "shards": 2, "workers": 4})
     found = trained(plan, totals)
-    assert found[0] == Counter(fid(ITEM_SLOT, item) for _, item, _ in events)
+    assert found[0] == Counter(make_fid(ITEM_SLOT, item) for _, item, _ in events)
     assert found[1] == pytest.approx(sums, rel=1e-3)
     assert found[2] > 0.9 * hit_rate > 0.5
 

@@ -13,7 +13,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import IncompatibleModelError
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.recommender.ranker import RANKER
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
@@ -49,7 +49,7 @@ def job_of(folder, model, **changes):
 
 def trained(folder, reset=(), model=None, notify=None, **changes):
     job = job_of(folder, model, **changes)
-    plan, resume = resolve(load_job(job)), ResumeSpec(None, tuple(reset))
+    plan, resume = resolve_plan(load_job(job)), ResumeSpec(None, tuple(reset))
     with LocalRun(plan, clock=SystemClock(), serve=False, resume_from=resume, notify=notify) as run:
         run.run()
     return trilith.load(job)
@@ -60,7 +60,7 @@ def counts_of(model):
     return {int(row["id"]): row["weight"] for row in rows}
 
 
-def after(model, item):
+def top_item_after(model, item):
     best = model.recommend(session=[item], k=1)
     return best.items[0], best.reasons[0]
 
@@ -79,7 +79,7 @@ def test_stages_take_each_event_from_one_source(tmp_path):
     write(tmp_path, WALKS[90:], first=90)
     model = trained(tmp_path, stages={"history": {"format": "csv", "path": "history.csv"}})
     assert counts_of(model) == Counter(item for _, item in WALKS)
-    assert after(model, 5) == ("6", "after 5")
+    assert top_item_after(model, 5) == ("6", "after 5")
 
 
 def test_admitted_item_is_recommended_and_names_cannot_be_dropped(tmp_path):
@@ -170,7 +170,7 @@ def test_a_server_uses_guest_ids_and_finds_new_items_by_vector_and_by_shelf(tmp_
     look = {"name": "look", "kind": "vector", "size": 8, "attribute_of": "item"}
     job = job_of(tmp_path, {"guest": "cookie"}, features=[USER, COOKIE, ITEM, SHELF, look])
     with (
-        serving(resolve(load_job(job))) as run,
+        serving(resolve_plan(load_job(job))) as run,
         PredictClient(run.addresses, timeout_s=60.0) as client,
     ):
         until(lambda: "21" in client.recommend({}, 50).items)

@@ -19,18 +19,24 @@ from tests.cluster.fleet.local.operated import result
 from tests.e2e.jobs import job_text, write_job
 from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import MockCluster, mock_cluster
-from tests.ingest.kafka.registry import FakeRegistry, compiled, fake_registry, logical, record
-from tests.more import more
+from tests.ingest.kafka.registry import (
+    FakeRegistry,
+    avro_logical_type,
+    avro_record,
+    compile_protos,
+    fake_registry,
+)
+from tests.more import extra_cases
 from trilith.base.clock import ManualClock
 from trilith.cli.app import app
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.kafka import open_producer
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.schema.document import ErrorLocations
 
 if TYPE_CHECKING:
@@ -43,7 +49,7 @@ pytest.importorskip("confluent_kafka")
 BEGIN = datetime(2024, 1, 3, 10, tzinfo=UTC)
 LABEL = {"column": "click"}
 SECRET = "open-sesame-4711"  # noqa: S105
-PLAIN = record("Plain", user_id="long", item_id="string", click="boolean")
+PLAIN = avro_record("Plain", user_id="long", item_id="string", click="boolean")
 _TOPICS = count()
 
 
@@ -84,19 +90,19 @@ def test_the_same_records_as_json_avro_and_protobuf_give_the_same_model(
         for n in range(600)
     ]
     avro = registry.avro(
-        record(
+        avro_record(
             "Click",
-            at=logical("long", "timestamp-millis"),
-            user=record("User", id="long", age=["null", "int"]),
+            at=avro_logical_type("long", "timestamp-millis"),
+            user=avro_record("User", id="long", age=["null", "int"]),
             kind={"type": "enum", "name": "Kind", "symbols": ["VIEW", "BUY"]},
             tags={"type": "array", "items": "string"},
             params={"type": "map", "values": "string"},
             score="float",
-            price=logical("bytes", "decimal", precision=9, scale=2),
+            price=avro_logical_type("bytes", "decimal", precision=9, scale=2),
             click="boolean",
         )
     )
-    kinds = compiled(
+    kinds = compile_protos(
         click="""syntax = "proto3";
         import "google/protobuf/timestamp.proto"; import "confluent/type/decimal.proto";
         message User { int64 id = 1; optional int32 age = 2; }
@@ -143,7 +149,7 @@ def test_the_same_records_as_json_avro_and_protobuf_give_the_same_model(
             event_time={"column": "at", "zone": "Asia/Tokyo"},
             label=LABEL,
         )
-        with LocalRun(resolve(load_job(job)), clock=ManualClock(), serve=False) as run:
+        with LocalRun(resolve_plan(load_job(job)), clock=ManualClock(), serve=False) as run:
             found.append(result(run, run.run()))
     assert found[0]["examples"] == len(clicks)
     assert found[0] == found[1] == found[2]
@@ -166,7 +172,7 @@ def test_validate_counts_undecodable_messages(
     )
 
 
-@pytest.mark.parametrize("by", ["password", "token", *more(["oauth"])])
+@pytest.mark.parametrize("by", ["password", "token", *extra_cases(["oauth"])])
 def test_registry_login_succeeds_without_leaking_secrets(
     tmp_path: Path,
     brokers: MockCluster,
@@ -217,7 +223,7 @@ def test_tls_verifies_both_client_and_server(tmp_path: Path, brokers: MockCluste
 
         def open_with(**tls: str) -> None:
             own = {**source, "registry": {"url": registry.url, "tls": tls}}
-            resolve(load_job(write_job(tmp_path, source=own, label=LABEL)))
+            resolve_plan(load_job(write_job(tmp_path, source=own, label=LABEL)))
 
         with pytest.raises(
             SourceError, match=r"TLS with .* failed .*CERTIFICATE_VERIFY.*registry\.url and tls"
@@ -268,7 +274,7 @@ def test_invalid_registry_settings_are_rejected_before_any_request(
         "join": {"kafka": own, "labels": {"click": {"window": "1m"}}},
     }[place]
     with pytest.raises(JobFileError, match=f"{place}.*{reported}") as rejected:
-        resolve(parse_job(job_text(label=LABEL, **{place: section})))
+        resolve_plan(parse_job(job_text(label=LABEL, **{place: section})))
     assert SECRET not in str(rejected.value)
 
 
@@ -288,9 +294,9 @@ def test_avro_actions_are_joined_with_served_impressions(
     append(
         pa.record_batch({"request_id": ["r"] * 3, "item": [1, 2, 3], "event_ts_us": [begin_us] * 3})
     )
-    at = logical("long", "timestamp-micros")
+    at = avro_logical_type("long", "timestamp-micros")
     write = registry.avro(
-        record("Action", request_id="string", item="long", action="string", event_ts_us=at)
+        avro_record("Action", request_id="string", item="long", action="string", event_ts_us=at)
     )
     actions = [
         {"request_id": "r", "item": item, "action": "click", "event_ts_us": begin_us + after_us}
@@ -299,7 +305,7 @@ def test_avro_actions_are_joined_with_served_impressions(
     produce(brokers.servers, "actions", list(map(write, actions)))
     reported = CliRunner().invoke(app, ["join", str(file), "--to-end"])
     assert reported.exit_code == 0, reported.output
-    view = KafkaView(columns=("item", "click"), follow=False)
+    view = KafkaSettings(columns=("item", "click"), follow=False)
     chunks = KafkaTopicSource(KafkaTopic(brokers.servers, "examples"), view).read("examples/0", 0)
     found = {row["item"]: row["click"] for chunk in chunks for row in chunk.columns.to_pylist()}
     assert found == {1: 0, 2: 1, 3: 0}

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 
 from tests.cli.admin.commands import run as admin
-from tests.cluster.fleet.local.operated import bases_read, caught_up, result, rows_of
+from tests.cluster.fleet.local.operated import bases_read, result, rows_of, wait_for_replicas
 from tests.conditions import until
 from tests.e2e.plans import FEATURES, TABLE, Job, plan_of
 from trilith.base.clock import SystemClock
@@ -55,9 +55,9 @@ class Poisoned:
         for chunk in self.inner.read(partition, begin):
             if chunk.span.begin >= self.end:
                 return
-            yield self._turned(chunk)
+            yield self._poison_chunk(chunk)
 
-    def _turned(self, chunk: EventChunk) -> EventChunk:
+    def _poison_chunk(self, chunk: EventChunk) -> EventChunk:
         begin, end = self.poisoned
         here = (chunk.offsets >= begin) & (chunk.offsets < end)
         at = chunk.columns.schema.get_field_index("click")
@@ -106,12 +106,15 @@ def test_poisoned_data_is_rolled_back_and_the_metric_recovers(tmp_path: Path) ->
             assert good > 0.6
             assert bad < good - 0.1
             requested = [run.addresses, run.admin_address]
-            before = answers(run.addresses)
+            before = served_probabilities(run.addresses)
 
             source.end = END  # the stream has gone on meanwhile, in order again
             report = roll_back(run.admin_address)
             assert report["to_epoch"] < report["from_epoch"] < report["epoch"]
-            until(lambda: run.progress().event_ts_us >= ends_at(source), "it is learned from again")
+            until(
+                lambda: run.progress().event_ts_us >= last_event_ts_us(source),
+                "it is learned from again",
+            )
             until(lambda: run.target.status().state == "finished", "the end of the stream")
             recovered = window_auc(run, POISONED[1] + 2_000, END)
             assert recovered > good - 0.03
@@ -120,14 +123,14 @@ def test_poisoned_data_is_rolled_back_and_the_metric_recovers(tmp_path: Path) ->
             clean, tables = clean_run(job)
             assert run.digest() == clean["digest"]
             assert run.metrics.to_dict() == clean["metrics"]
-            caught_up(run)
+            wait_for_replicas(run)
             for process in run.fleet.replica_processes:
                 for rows in tables:
                     found = process.replica.read({TABLE: rows.fids.copy()})
                     assert found.rows[TABLE].tobytes() == rows.weights.tobytes()
                     assert found.unknown == {TABLE: 0}
                 assert bases_read(process) == job.shards
-            after = answers(run.addresses)
+            after = served_probabilities(run.addresses)
             assert not np.allclose(before, after, atol=1e-3)
         finally:
             stop.set()
@@ -158,13 +161,13 @@ def clean_run(job: Job) -> tuple[dict[str, Any], list[TableDelta]]:
         return result(run, progress), rows_of(run, TABLE)
 
 
-def ends_at(source: Poisoned) -> int:
+def last_event_ts_us(source: Poisoned) -> int:
     """The event time of the last record."""
     [last] = list(source.inner.read("synthetic-0", END - 500))
     return int(np.asarray(last.columns.column("event_ts_us").to_numpy()).max())
 
 
-def answers(addresses: Sequence[str]) -> F32:
+def served_probabilities(addresses: Sequence[str]) -> F32:
     """What the replicas say of a user and some items."""
     user = {"user_id": 3, "user_segment": 1, "user_age": 31.0, "user_interests": [4, 5]}
     items = [{"item_id": item, "item_price": 2.5} for item in range(20)]

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from tests.e2e.guarded import SERVICES, GuardedJob
 from tests.e2e.jobs import write_job
-from tests.e2e.processes import begin_over
+from tests.e2e.processes import start_with_descriptors
 from tests.faults.closed_loop import wait_ready
 from tests.ports import free_port
 from trilith.cli.app import app
@@ -41,12 +41,12 @@ def append(address: str, **access: Any) -> object:
         return client
 
 
-def look(address: str, **access: Any) -> object:
+def get_status(address: str, **access: Any) -> object:
     with AdminClient(address, timeout_s=DEADLINE_S, **access) as client:
         return client.status()
 
 
-CALLS: dict[str, Callable[..., object]] = {"serve": predict, "events": append, "admin": look}
+CALLS: dict[str, Callable[..., object]] = {"serve": predict, "events": append, "admin": get_status}
 
 
 @pytest.mark.system
@@ -59,7 +59,7 @@ def test_token_grants_access_to_one_service_and_no_secret_leaks(tmp_path: Path) 
     file = write_job(tmp_path, **sections, store={"url": "kept"})
     with (tmp_path / "said.txt").open("wb") as said:
         output = said.fileno()
-        process = begin_over(
+        process = start_with_descriptors(
             (0, output, output), "trilith.cli", "serve", file, "--plain", **job.environment
         )
     outputs: list[str] = []
@@ -92,5 +92,5 @@ def test_token_grants_access_to_one_service_and_no_secret_leaks(tmp_path: Path) 
         process.kill()
         print((tmp_path / "said.txt").read_text()[-3_000:])
     assert len(list((tmp_path / "kept").rglob("*"))) > 1
-    assert job.found_in(*job.hidden) == job.hidden
-    assert job.found_in(tmp_path, *outputs) == []
+    assert job.find_leaked_secrets(*job.hidden) == job.hidden
+    assert job.find_leaked_secrets(tmp_path, *outputs) == []

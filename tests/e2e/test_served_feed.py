@@ -19,7 +19,7 @@ from tests.ports import free_port
 from tests.web import Web
 from trilith.cli.app import app
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 pytestmark = pytest.mark.system
 
@@ -51,7 +51,7 @@ class Site:
         self.web = Web(url)
 
     def post(self, path, body):
-        response = self.web.unchecked(path, body)
+        response = self.web.send_unchecked(path, body)
         assert response.status == 200, response.body
         return response.body
 
@@ -64,11 +64,11 @@ class Site:
     def wait_for_items(self, size, **more):
         def among():
             request = {"context": {"user": "probe"}, "k": 1, "will_report": True, **more}
-            return self.web.unchecked("/v1/recommend", request).body.get("among")
+            return self.web.send_unchecked("/v1/recommend", request).body.get("among")
 
         until(lambda: among() == size, lambda: f"the catalog has {size} items, not {among()}")
 
-    def everything(self, user, **more):
+    def eligible_items(self, user, **more):
         """Return all items that a user may get. They are never reported, so they count as not shown."""
         return self.slate(user, 100, will_report=True, **more)["items"]
 
@@ -81,7 +81,7 @@ def served(job, changes=None):
         [("serve", "listen"), ("serve", "http"), ("events", "listen")], "127.0.0.1:0"
     )
     changes = ports | {("status_page", "listen"): page} | (changes or {})
-    with serving(resolve(load_job(job, changes=changes), follow=True)) as run:
+    with serving(resolve_plan(load_job(job, changes=changes), follow=True)) as run:
         yield (
             *(Site(replica.http_url) for replica in run.fleet.replica_processes),
             Web(f"http://{page}"),
@@ -98,7 +98,7 @@ def close_windows(sites, page, requests):
         site.post(
             "/v1/feedback", {"request_id": "none", "action": "unused", "event_ts_us": later_us}
         )
-        metrics.update(page.unchecked("/status.json").body["metrics"])
+        metrics.update(page.send_unchecked("/status.json").body["metrics"])
         return metrics.get("loop_requests") == requests
 
     until(are_counted, lambda: str(metrics), most_pause_s=0.2)
@@ -176,7 +176,7 @@ def test_a_client_of_the_released_recommender_keeps_working(tmp_path):
         command("job", "validate", job)  # the job can restart, although no example has a type yet
         event = {"user": 1000, "sku": 7, "action": "view", "ts": time.time_ns() // 10**6}
         for wrong in ({"action": "veiw"}, {}):
-            response = site.web.unchecked(EVENTS, {"user": 1000, "sku": 7} | wrong)
+            response = site.web.send_unchecked(EVENTS, {"user": 1000, "sku": 7} | wrong)
             assert response.status == 400
             assert "unknown; send one of: view, purchase" in str(response.body)
         site.post(EVENTS, [event, {"user": "ada", "sku": 3, "action": "purchase"}, {"sku": 99}])
@@ -269,5 +269,5 @@ def test_two_models_challenge_a_feed_and_the_other_feed_is_promoted(tmp_path):
         command("train", tmp_path / "feed.yaml")
         until(lambda: clicked not in site.everything("eve"), "the promoted feed counts it too")
         assert close_windows([site], page, requests=32)["loop_clicks"] == 32
-        assert page.unchecked("/status.json").body["quarantined"] == {}
+        assert page.send_unchecked("/status.json").body["quarantined"] == {}
     assert {example["model_name"] for example in examples(job)} == {live["job"], *challengers}

@@ -22,7 +22,7 @@ from tests.e2e.jobs import write_job
 from tests.e2e.processes import start
 from tests.e2e.served_models import DEADLINE_S, is_ready
 from tests.e2e.serving import serving
-from tests.e2e.tiers import learn_base, over_base, write_weekly
+from tests.e2e.tiers import plan_on_base_model, train_base_model, write_weekly
 from tests.ports import free_port
 from tests.processes import is_running, wait_until_gone
 from tests.web import Web
@@ -31,7 +31,7 @@ from trilith.base.rpc.tls import Tls
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import ServerStartError
@@ -70,7 +70,7 @@ def model_at(target):
         return client.predict({"user_id": 1}, [{"item_id": 2}]).model
 
 
-def family_of(process):
+def descendant_pids(process):
     return [child.pid for child in psutil.Process(process.pid).children(recursive=True)]
 
 
@@ -85,7 +85,7 @@ def test_child_process_has_priority_and_always_exits_with_the_job(start, tmp_pat
                 r'requests_total{code="OK",method="Predict"} 1.0', page.read().decode()
             )
         with admin:
-            child, family = ready_replica(admin).serving_pid, family_of(process)
+            child, family = ready_replica(admin).serving_pid, descendant_pids(process)
         assert child in family
         process.wait_for("end of stream")
         lower = min(19, os.getpriority(os.PRIO_PROCESS, child) + 5)
@@ -96,8 +96,8 @@ def test_child_process_has_priority_and_always_exits_with_the_job(start, tmp_pat
 
 def test_a_killed_child_is_replaced_on_its_port_with_the_promoted_model(start, tmp_path) -> None:
     write_weekly(tmp_path)
-    learn_base(tmp_path, 512)
-    challenger = over_base(tmp_path, job="challenger")
+    train_base_model(tmp_path, 512)
+    challenger = plan_on_base_model(tmp_path, job="challenger")
     with LocalRun(challenger, clock=SystemClock(), serve=False) as run:
         run.run()
     source = ModelSource("", (tmp_path / "live.yaml").read_text(), "live.yaml", str(tmp_path))
@@ -167,7 +167,7 @@ def test_the_child_recommends_over_tls_reloads_on_sighup_and_exports_traces(
     job = write_job(tmp_path, serve=serve, tracing={"endpoint": endpoint, "share": 1})
     process, admin, target = served(start, job)
     with admin:
-        assert ready_replica(admin).serving_pid in family_of(process)
+        assert ready_replica(admin).serving_pid in descendant_pids(process)
 
     def over_grpc(ca):
         with PredictClient(target, timeout_s=DEADLINE_S, tls=Tls(ca=ca)) as client:
@@ -198,7 +198,7 @@ def test_threads_serve_if_the_child_cannot_start(tmp_path, monkeypatch, caplog) 
         raise ServerStartError("no more processes")
 
     monkeypatch.setattr(ForkClient, "fork", fail)
-    plan = resolve(load_job(write_job(tmp_path)))
+    plan = resolve_plan(load_job(write_job(tmp_path)))
     with serving(replace(plan, serve=replace(plan.serve, in_child=True))) as run:
         assert model_at(run.addresses) == "small"
         replica = ready_replica(run.target, other_than=0)

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from tests.cluster.fleet.local.operated import Operated, caught_up, some_checkpoint
+from tests.cluster.fleet.local.operated import Operated, nth_checkpoint, wait_for_replicas
 from tests.conditions import until
 from tests.e2e.plans import FEATURES, Job, plan_of
 from trilith.base.clock import ManualClock, SystemClock
@@ -62,7 +62,7 @@ def rows_of(plan: Plan, begin: int, count: int) -> pa.RecordBatch:
     raise AssertionError("the stream ends before these rows")
 
 
-def unseen(columns: pa.RecordBatch) -> pa.RecordBatch:
+def with_unseen_ids(columns: pa.RecordBatch) -> pa.RecordBatch:
     """The same rows of users and items that nobody has seen."""
     arrays: list[Any] = [
         pa.array(np.arange(len(columns)) + (1 << 45), pa.int64())
@@ -90,7 +90,7 @@ def trainers_probabilities(run: LocalRun, plan: Plan, columns: pa.RecordBatch, n
     lookups = LookupBuilder(FEATURES.tables).build(batch)
     leaders = run.coordinator.routing_table.leaders
     client = RoutingClient(
-        [run.fleet.reach(leader, len(leaders)) for leader in leaders if leader is not None]
+        [run.fleet.connect(leader, len(leaders)) for leader in leaders if leader is not None]
     )
     rows = client.pull({table: lookup.fids for table, lookup in lookups.items()})
     return sigmoid(plan.make_model().forward(Inputs(batch, lookups, rows, client.pull_dense())))
@@ -113,9 +113,9 @@ def test_replica_predictions_match_the_trainer(name: str) -> None:
             if batches % 6:
                 return
             # Between two batches, once all that was learned is served.
-            caught_up(run)
+            wait_for_replicas(run)
             for columns in (rows_of(plan, 0, 60), rows_of(plan, 100 * batches, 60)):
-                for requested in (columns, unseen(columns)):
+                for requested in (columns, with_unseen_ids(columns)):
                     now_us = 1_700_000_000_000_000 + batches
                     expected = trainers_probabilities(run, plan, requested, now_us)
                     nothing = pa.RecordBatch.from_arrays([pa.nulls(1)], names=["\0"])
@@ -136,7 +136,7 @@ def test_parts_keep_serving_during_resharding_failover_and_rollback(tmp_path: Pa
     operations: dict[int, Callable[[LocalRun], object]] = {
         6: lambda run: run.target.reshard(3, dry_run=False),
         10: lambda run: run.target.failover(1),
-        14: lambda run: run.target.rollback(some_checkpoint(run, 1).epoch, {}, dry_run=False),
+        14: lambda run: run.target.rollback(nth_checkpoint(run, 1).epoch, {}, dry_run=False),
     }
     operated = Operated(job, operations, serve=True)
     requested = Query(
@@ -160,7 +160,7 @@ def test_parts_keep_serving_during_resharding_failover_and_rollback(tmp_path: Pa
         requesting = threading.Thread(target=ask)
         requesting.start()
         operated.learn()
-        caught_up(run)
+        wait_for_replicas(run)
         over.set()
         requesting.join()
         assert (operated.errors, errors) == ({}, [])

@@ -9,8 +9,8 @@ from tests.e2e.test_recipe import LOOP, MODEL
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.model_spec import TrainedModel
-from trilith.job.planner import resolve
-from trilith.ps.store.description import describe
+from trilith.job.planner import resolve_plan
+from trilith.ps.store.description import describe_model
 
 pytestmark = pytest.mark.system
 
@@ -21,7 +21,7 @@ SINGLES, TRIPLES = [*range(300)], [at // 3 for at in range(300)]
 def plan_of(folder, pages, **changes):
     pairs = zip(records(len(pages)), pages, strict=True)
     log = [{**record, "page": page, "user": page % 12} for record, page in pairs]
-    return resolve(load_job(shop_job(folder, log, **MODEL | changes)))
+    return resolve_plan(load_job(shop_job(folder, log, **MODEL | changes)))
 
 
 def names(plan):
@@ -47,9 +47,9 @@ def test_stored_slate_setting_changes_only_by_its_key_and_not_by_new_data(tmp_pa
         (plain, TRIPLES, {"items": ["item"]}, slates),
         (slates, SINGLES, "off", plain),
     ):
-        stored = TrainedModel(describe(first.shards))
-        assert plan_of(tmp_path, pages, **BY_PAGE).fitted(stored).recipe == first.recipe
-        changed = plan_of(tmp_path, pages, **BY_PAGE, slates=key).fitted(stored)
+        stored = TrainedModel(describe_model(first.shards))
+        assert plan_of(tmp_path, pages, **BY_PAGE).with_stored_model(stored).recipe == first.recipe
+        changed = plan_of(tmp_path, pages, **BY_PAGE, slates=key).with_stored_model(stored)
         assert {*names(changed)} == {*names(other)}
 
 

@@ -13,22 +13,32 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.cli.admin.commands import run as admin
-from tests.cluster.fleet.local.operated import at_rest, caught_up
+from tests.cluster.fleet.local.operated import wait_for_replicas, wait_until_paused
 from tests.cluster.recipes import run
 from tests.conditions import until
 from tests.e2e.exported import check_export
 from tests.e2e.jobs import TORCH, write_job
-from tests.e2e.served_models import plan_of, source_of, visited
+from tests.e2e.served_models import background_requests, plan_of, source_of
 from tests.e2e.serving import serving
-from tests.e2e.shop import BRAND, FEATURES, ITEM, PRICE, USER, records, shop_job, stored, train
+from tests.e2e.shop import (
+    BRAND,
+    FEATURES,
+    ITEM,
+    PRICE,
+    USER,
+    open_job_store,
+    records,
+    shop_job,
+    train,
+)
 from tests.released import test_data as released
-from tests.released.archives import unpacked
+from tests.released.archives import extract_release
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.dense import slices as dense_slices
-from trilith.ps.dense.slices import slice_of
+from trilith.ps.dense.slices import parse_slice_key
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.checkpoint_reader import CheckpointReader
 from trilith.ps.store.opening import open_location
@@ -64,7 +74,9 @@ def sliced_in(store):
     """Return the sliced variables of the newest checkpoint. Check that each is stored once, and in every shard."""
     reader = newest(store)
     keys = [reader.header(shard).dense for shard in range(len(reader.chains))]
-    [sliced] = {frozenset(piece.name for piece in map(slice_of, own) if piece) for own in keys}
+    [sliced] = {
+        frozenset(piece.name for piece in map(parse_slice_key, own) if piece) for own in keys
+    }
     assert not any(sliced & own.keys() for own in keys)
     return sliced
 
@@ -75,10 +87,10 @@ def job_of(folder, store, count, shards, **changes):
     return shop_job(folder, records(count), train=section, **settings)
 
 
-def served(job):
+def served_dense(job):
     return {
         name: weights.tolist()
-        for name, weights in stored(job).read_replica(SystemClock()).read({}).dense.items()
+        for name, weights in open_job_store(job).read_replica(SystemClock()).read({}).dense.items()
     }
 
 
@@ -87,7 +99,7 @@ def test_restarts_and_resharding_change_no_weight(model, slice_from, tmp_path) -
     if model is TORCH:
         pytest.importorskip("torch", reason="the extra torch is not installed")
     train(job := job_of(tmp_path, "whole", 400, 1, model=model))
-    expected = served(job)
+    expected = served_dense(job)
     slice_from(16)
     for count, shards in ((100, 2), (200, 2), (300, 3)):
         train(job_of(tmp_path, "sliced", count, shards, model=model))
@@ -96,7 +108,7 @@ def test_restarts_and_resharding_change_no_weight(model, slice_from, tmp_path) -
     train(job := job_of(tmp_path, "sliced", 400, 4, model=model))
     assert sliced_in(tmp_path / "sliced")
     assert dense_in(tmp_path / "sliced") == dense_in(tmp_path / "whole")
-    assert served(job) == expected
+    assert served_dense(job) == expected
 
 
 @pytest.mark.parametrize(
@@ -117,7 +129,7 @@ def test_first_layer_adapts_to_changed_features(
         train(job_of(tmp_path, store, 100, 2, features=before))
         layouts = [sliced_in(tmp_path / store)]
         job = job_of(tmp_path, store, 200, 2, features=after)
-        before_training = served(job)
+        before_training = served_dense(job)
         train(job)
         layouts.append(sliced_in(tmp_path / store))
         found.append((before_training, dense_in(tmp_path / store)))
@@ -142,13 +154,13 @@ def test_store_of_an_earlier_release_is_scored_and_sliced_on_resume(
     release, slice_from, tmp_path
 ) -> None:
     whole, sliced = tmp_path / "whole", tmp_path / "sliced"
-    said = unpacked(release, whole)["deepfm"]
+    said = extract_release(release, whole)["deepfm"]
     shutil.copytree(whole, sliced)
-    released.learned(whole, "deepfm")
+    released.run_train(whole, "deepfm")
     slice_from(16)
     scores = released.scores(sliced, "deepfm", "ask.jsonl")
     assert scores == pytest.approx(said["probabilities"], abs=1e-6)
-    released.learned(sliced, "deepfm")
+    released.run_train(sliced, "deepfm")
     released.verify(sliced / "stores" / "deepfm")
     assert sliced_in(sliced / "stores" / "deepfm")
     assert dense_in(sliced / "stores" / "deepfm") == dense_in(whole / "stores" / "deepfm")
@@ -161,7 +173,7 @@ def test_exports_and_inspection_show_whole_variables(slice_from, tmp_path) -> No
     slice_from(16)
     job, store = job_of(tmp_path, "store", 1_500, 2), tmp_path / "store"
     check_export(job)
-    weights, epoch = served(job), stored(job).manifest.at.epoch
+    weights, epoch = served_dense(job), open_job_store(job).manifest.at.epoch
     assert sliced_in(store) == {"mlp.0.weight"}
 
     result = admin("snapshot", "export", epoch, tmp_path / "pq", "--format", "parquet", "-t", store)
@@ -204,9 +216,9 @@ def test_running_job_reshards_and_rolls_back_with_and_without_slices(
         live.target.resume("training")
         until(lambda: respond() != before, "the model has changed")
         live.target.pause("training")
-        at_rest(live)
+        wait_until_paused(live)
         epoch = live.target.create_snapshot(name).epoch
-        caught_up(live)
+        wait_for_replicas(live)
         return epoch, respond()
 
     def roll_back(epoch, expected):
@@ -214,19 +226,19 @@ def test_running_job_reshards_and_rolls_back_with_and_without_slices(
         until(lambda: respond() == expected, f"the replica serves checkpoint {epoch}")
 
     with (
-        serving(resolve(load_job(job))) as live,
+        serving(resolve_plan(load_job(job))) as live,
         PredictClient(live.addresses, timeout_s=60.0) as client,
     ):
         unsliced = train_and_snapshot("unsliced")
     slice_from(16)
     with (
-        serving(resolve(load_job(job))) as live,
+        serving(resolve_plan(load_job(job))) as live,
         PredictClient(live.addresses, timeout_s=60.0) as client,
     ):
         sliced = train_and_snapshot("sliced")
         roll_back(*unsliced)
         live.target.reshard(3, dry_run=False)
-        caught_up(live)
+        wait_for_replicas(live)
         assert respond() == unsliced[1]
         train_and_snapshot("resharded")
         roll_back(*sliced)
@@ -243,6 +255,6 @@ def test_a_challenger_with_slices_is_served_from_its_store(slice_from, tmp_path)
         trainer.run()
     assert sliced_in(tmp_path / "store-next")
     own = plan_of(source_of(tmp_path, "own"), tmp_path)
-    with serving(own) as live, visited(live.addresses) as answers:
+    with serving(own) as live, background_requests(live.addresses) as answers:
         live.target.add_model(source, 0.5, new_columns=False)
         until(lambda: answers["next"], "the challenger responds")

@@ -10,9 +10,9 @@ from tests.e2e.jobs import job_text
 from tests.e2e.shop import FEATURES, ITEM, USER, records, shop_job, train
 from trilith.job import parse_job
 from trilith.job.model_spec import TrainedModel
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.stages.stacking import STACKING
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 
 pytestmark = pytest.mark.system
 
@@ -20,13 +20,13 @@ DEEP = {"kind": "deepfm", "dim": 2, "hidden": [4]}
 
 
 def plan_of(**changes):
-    return resolve(parse_job(job_text(**{"statistics": "auto", "model": DEEP, **changes})))
+    return resolve_plan(parse_job(job_text(**{"statistics": "auto", "model": DEEP, **changes})))
 
 
 def shape_of(plan):
     """Return the number of statistics per ID, and whether the model is stacked."""
     layout = plan.examples.features.layout
-    return layout.counted / len(layout.fields), STACKING in describe(plan.shards).dense
+    return layout.counted / len(layout.fields), STACKING in describe_model(plan.shards).dense
 
 
 def test_auto_feeds_layers_all_statistics_with_stacking_or_a_numeric_label():
@@ -46,12 +46,12 @@ def test_many_features_keep_their_statistics_and_bound_the_linear_terms(count, t
 
 
 def test_a_store_keeps_the_model_that_it_was_created_with():
-    unstacked = describe(plan_of(statistics={"stacking": False}).shards)
-    assert shape_of(plan_of().fitted(TrainedModel(unstacked))) == (3, False)
-    adopted = plan_of(statistics={"stacking": True}).fitted(TrainedModel(unstacked))
+    unstacked = describe_model(plan_of(statistics={"stacking": False}).shards)
+    assert shape_of(plan_of().with_stored_model(TrainedModel(unstacked))) == (3, False)
+    adopted = plan_of(statistics={"stacking": True}).with_stored_model(TrainedModel(unstacked))
     assert shape_of(adopted) == (15, True)
-    without = describe(plan_of(statistics=None).shards)
-    assert shape_of(plan_of().fitted(TrainedModel(without))) == (15, True)
+    without = describe_model(plan_of(statistics=None).shards)
+    assert shape_of(plan_of().with_stored_model(TrainedModel(without))) == (15, True)
 
 
 def outages(rows=12_000):

@@ -11,21 +11,21 @@ import trilith
 from tests.cluster.recipes import rows, run
 from tests.e2e.exported import check_export
 from tests.e2e.processes import ROOT
-from tests.e2e.shop import FIRST_S, ITEM, USER, query, records, shop_job, stored, train
-from tests.e2e.tiers import newest_number
-from tests.more import more
+from tests.e2e.shop import FIRST_S, ITEM, USER, open_job_store, query, records, shop_job, train
+from tests.e2e.tiers import newest_base_number
+from tests.more import extra_cases
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.admin.offline import OfflineStore
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.model_spec import TrainedModel
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.model import DenseShape
 from trilith.model.pipeline import STAGES
 from trilith.model.stages.stage import InputStage, OutputStage
-from trilith.model.stages.tiers import BASE, number_of
+from trilith.model.stages.tiers import BASE, base_model_number
 from trilith.ps.optimizers import RunningMean
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.requests import named_request
 
@@ -51,14 +51,14 @@ def job_in(folder, shown=RECORDS, shards=1, floor=None, **keys):
 
 
 def variables(job):
-    return stored(job).read_replica(SystemClock()).read({}).dense
+    return open_job_store(job).read_replica(SystemClock()).read({}).dense
 
 
 def check_every_path(folder, **keys):
     """Train a job in two runs, compare all paths with Predict, and return the job file."""
     job = job_in(folder, RECORDS[:-BATCH], **keys)
     train(job)
-    predictor, seen = stored(job).predictor(SystemClock()), []
+    predictor, seen = open_job_store(job).predictor(SystemClock()), []
     check_inference(job, predictor)
     resumed, _ = train(job_in(folder, **keys), on_batch=lambda _, *found: seen.append(found))
     assert resumed == train(job_in(folder / "whole", **keys))[0]
@@ -74,7 +74,7 @@ def check_inference(job, predictor):
     expected = predictor.predict(query(predictor, context, items))
     reader = FastPathReader(predictor.spec, 10, 1_000)
     request = reader.decode(named_request(context, items).SerializeToString())
-    fast = predictor.predict_features(reader.features(request, FIRST_S * 1_000_000))
+    fast = predictor.predict_features(reader.extract_features(request, FIRST_S * 1_000_000))
     file, out = job.with_name("new.jsonl"), job.with_name("scored.csv")
     file.write_text("".join(json.dumps(context | item) + "\n" for item in items))
     result = run("score", job, file, "--out", out)
@@ -98,7 +98,7 @@ class Tripled(InputStage):
     def apply(self, numbers, _dense, _updates):
         return numbers * 3
 
-    def graph(self, numbers, _dense):
+    def to_onnx(self, numbers, _dense):
         return numbers * 3.0
 
 
@@ -118,7 +118,7 @@ class PlusMeanLabel(OutputStage):
     def update(self, _logits, batch, _dense):
         return {self.variable: np.array([batch.size, batch.labels.mean()], np.float32)}
 
-    def graph(self, logits, given):
+    def to_onnx(self, logits, given):
         return logits + given.dense[self.variable][1]
 
 
@@ -154,7 +154,7 @@ def test_a_registered_stage_runs_on_single_records(registry, stage):
     assert abs(prediction() - without) > 1e-3
 
 
-@pytest.mark.parametrize("shards", [2, *more([1])])
+@pytest.mark.parametrize("shards", [2, *extra_cases([1])])
 def test_each_logistic_label_is_stacked_and_calibrated(tmp_path, shards):
     keys = {"model": DEEP, "label": None, "labels": LABELS, "floor": False, **CORRECTED}
     job = check_every_path(tmp_path, shards=shards, **keys)
@@ -163,7 +163,7 @@ def test_each_logistic_label_is_stacked_and_calibrated(tmp_path, shards):
     for stage in ("stacking", "platt_scaling"):
         trained = {name for name in dense if name.startswith(stage) and dense[name].any()}
         assert trained == {f"{stage}:click", f"{stage}:odd"}
-    predictor = stored(job).predictor(SystemClock())
+    predictor = open_job_store(job).predictor(SystemClock())
     assert "user age" in predictor.spec.layout.numbers
     even, odd = predictor.predict(query(predictor, {}, [{"user": 4}, {"user": 5}])).heads["odd"]
     assert odd > even + 0.3
@@ -177,27 +177,27 @@ def test_both_stages_run_over_a_base_model_that_has_them_too(tmp_path, shards):
 
     def publish_base(size):
         train(file := job_in(tmp_path / "base", RECORDS[:size], model=DEEP, **CORRECTED))
-        OfflineStore.at(url).create_snapshot(f"after-{size}")
+        OfflineStore.open(url).create_snapshot(f"after-{size}")
         return {"job": str(file)}
 
     keys = {"model": FM, "shards": shards, "base": publish_base(BATCH), **CORRECTED}
     job = check_every_path(tmp_path, **keys)
     assert all(variables(job)[name].any() for name in ("stacking", "platt_scaling"))
     publish_base(2 * BATCH)
-    plan = resolve(load_job(job_in(tmp_path, LONGER, **keys)))
+    plan = resolve_plan(load_job(job_in(tmp_path, LONGER, **keys)))
     plan.make_model().spec.options[BASE].look()
     with LocalRun(plan, clock=ManualClock(), serve=False) as resumed:
         resumed.run()
-    assert number_of(variables(job)[BASE]) == newest_number(url)
-    check_inference(job, stored(job).predictor(SystemClock()))
+    assert base_model_number(variables(job)[BASE]) == newest_base_number(url)
+    check_inference(job, open_job_store(job).predictor(SystemClock()))
 
 
 def test_stacked_module_keeps_its_inputs_from_an_unstacked_store(tmp_path):
     shutil.copy(ROOT / "examples" / "rankers.py", tmp_path)
     shutil.copytree(tmp_path, tmp_path / "whole")
     keys = {"model": {"kind": "torch", "module": "rankers:DeepFm", "dim": 2}, "statistics": "auto"}
-    plan = resolve(load_job(check_every_path(tmp_path, **keys)))
-    released = replace(describe(plan.shards), recipe=None, dense={})
-    new, old = plan.make_model(), plan.fitted(TrainedModel(released)).make_model()
+    plan = resolve_plan(load_job(check_every_path(tmp_path, **keys)))
+    released = replace(describe_model(plan.shards), recipe=None, dense={})
+    new, old = plan.make_model(), plan.with_stored_model(TrainedModel(released)).make_model()
     assert (len(new.corrections), len(old.corrections)) == (1, 0)
     assert new.core_layout.numbers == old.core_layout.numbers != new.spec.layout.numbers

@@ -113,7 +113,7 @@ def test_direct_request_path_matches_the_general_path(tmp_path: Path) -> None:
         for shown in (3, 50):
             articles = list(range(shown))
             request = packed_request({"user": 7, "section": 1}, {"article": articles})
-            found = reader.features(reader.decode(request.SerializeToString()), NOW_US)
+            found = reader.extract_features(reader.decode(request.SerializeToString()), NOW_US)
             ordinary = predictor.predict(
                 read_query(request, QueryRules(predictor.fields, 1_000), NOW_US)
             )
@@ -143,7 +143,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def said(*arguments: object) -> str:
+def command_output(*arguments: object) -> str:
     """What a command of `trilith` prints."""
     result = CliRunner().invoke(app, [str(argument) for argument in arguments])
     assert result.exit_code == 0, result.output
@@ -166,7 +166,7 @@ def test_operator_can_inspect_the_statistics_of_an_id(site: Path) -> None:
 
 def test_explanation_has_one_line_for_all_statistics_of_an_id(site: Path) -> None:
     example = "user=3,article=7,section=1"
-    found = json.loads(said("explain", site / "job.yaml", "-c", example, "--json"))
+    found = json.loads(command_output("explain", site / "job.yaml", "-c", example, "--json"))
     parts = {entry["feature"]: entry["contribution"] for entry in found["contributions"]}
     assert {"user", "article", "section", "article, as counted"} <= parts.keys()
     assert len(parts) < 20
@@ -190,7 +190,7 @@ def test_an_export_has_a_file_of_statistics(site: Path, tmp_path: Path) -> None:
 def test_compare_evaluates_settings_with_and_without_statistics(site: Path, tmp_path: Path) -> None:
     out = tmp_path / "compared.json"
     vary = ["--vary", "statistics=auto,null", "--json", out, "--no-report", "--plain"]
-    said("compare", site / "job.yaml", *vary, "--max-examples", 2_000, "--processes", 1)
+    command_output("compare", site / "job.yaml", *vary, "--max-examples", 2_000, "--processes", 1)
     first, second = json.loads(out.read_text())["settings"]
     assert {first["setting"], second["setting"]} == {"statistics=auto", "statistics=null"}
 
@@ -209,8 +209,10 @@ def test_validate_gives_advice_on_statistics(tmp_path: Path) -> None:
     write_log(tmp_path)
     job = tmp_path / "job.yaml"
     job.write_text(NEWS.replace("statistics: auto\n", ""))
-    assert "statistics  off; for slates, `statistics: auto` gives" in said("job", "validate", job)
+    assert "statistics  off; for slates, `statistics: auto` gives" in command_output(
+        "job", "validate", job
+    )
     job.write_text(NEWS.replace("kind: deepfm", "kind: logistic"))
-    reported = said("job", "validate", job)
+    reported = command_output("job", "validate", job)
     assert "deepfm suits statistics better" in reported
     assert "counted per ID over 10m, 1h, 1d, 1w" in reported

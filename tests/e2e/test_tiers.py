@@ -10,9 +10,15 @@ import numpy as np
 import pytest
 
 from tests.conditions import until
-from tests.e2e.served_models import is_ready, visited
+from tests.e2e.served_models import background_requests, is_ready
 from tests.e2e.serving import serving
-from tests.e2e.tiers import WEEKLY, learn_base, newest_number, over_base, write_weekly
+from tests.e2e.tiers import (
+    WEEKLY,
+    newest_base_number,
+    plan_on_base_model,
+    train_base_model,
+    write_weekly,
+)
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cluster.fleet.local.run import LocalRun
@@ -20,12 +26,12 @@ from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening import base_models
 from trilith.job.opening.checkpoint import open_checkpoint
-from trilith.job.opening.followed_model import followed_model
-from trilith.job.plan import with_options
+from trilith.job.opening.followed_model import describe_followed_model
+from trilith.job.plan import with_cli_overrides
 from trilith.job.planner import configure
 from trilith.job.spec_builder import build_spec
 from trilith.model.loss import sigmoid
-from trilith.model.stages.tiers import BASE, number_of
+from trilith.model.stages.tiers import BASE, base_model_number
 from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.client import PredictClient
 
@@ -45,7 +51,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """With a base that has learned half of its stream."""
     made = tmp_path_factory.mktemp("tiers")
     write_weekly(made)
-    learn_base(made, 1_024)
+    train_base_model(made, 1_024)
     return made
 
 
@@ -53,11 +59,11 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_served_predictions_match_training_predictions(folder: Path, grain: str) -> None:
     """Bit for bit; by example, of the first of a batch, and to the rounding of a kernel that adds up in another order."""
     train = {"batch_size": 256, "grain": grain}
-    plan = over_base(folder, train=train, tables=FTRL, store={"url": f"live-{grain}"})
+    plan = plan_on_base_model(folder, train=train, tables=FTRL, store={"url": f"live-{grain}"})
     clock = SystemClock()
     seen: list[tuple[Batch, F32]] = []
     for examples in (1_024, 1_280):
-        plan = with_options(plan, max_examples=examples, keep_going=False)
+        plan = with_cli_overrides(plan, max_examples=examples, keep_going=False)
         seen.clear()
         with LocalRun(
             plan, clock=clock, serve=False, on_batch=lambda _, batch, p: seen.append((batch, p))
@@ -80,7 +86,7 @@ def test_served_predictions_match_training_predictions(folder: Path, grain: str)
 
 def test_new_base_model_is_loaded_under_traffic(tmp_path: Path) -> None:
     write_weekly(tmp_path)
-    first, clicks = learn_base(tmp_path, 512), tmp_path / "clicks.jsonl"
+    first, clicks = train_base_model(tmp_path, 512), tmp_path / "clicks.jsonl"
     written = 0
 
     def click() -> None:
@@ -91,21 +97,21 @@ def test_new_base_model_is_loaded_under_traffic(tmp_path: Path) -> None:
             file.write(json.dumps(event) + "\n")
 
     click()
-    plan = over_base(
+    plan = plan_on_base_model(
         tmp_path,
         source={"format": "jsonl", "path": str(clicks), "follow": True},
         label={"column": "click"},
         base={"job": WEEKLY, "look_every": "20ms"},
     )
-    with serving(plan) as run, visited(run.addresses) as answers:
+    with serving(plan) as run, background_requests(run.addresses) as answers:
         replica = run.fleet.replica_processes[0].replica
 
         def served() -> int:
             click()
-            return number_of(replica.read({}).dense[BASE])
+            return base_model_number(replica.read({}).dense[BASE])
 
         until(lambda: served() == first)
-        second, before = learn_base(tmp_path, 1_024), answers["live"]
+        second, before = train_base_model(tmp_path, 1_024), answers["live"]
         assert second > first
         until(lambda: served() == second)
         until(lambda: answers["live"] > before)
@@ -113,20 +119,22 @@ def test_new_base_model_is_loaded_under_traffic(tmp_path: Path) -> None:
 
 def test_served_models_share_a_common_base_model(folder: Path) -> None:
     """Also where one of them is added while it runs; its base's job file is read there."""
-    candidate = over_base(folder, job="candidate", store={"url": "candidate"})
+    candidate = plan_on_base_model(folder, job="candidate", store={"url": "candidate"})
     source = ModelSource("", (folder / "live.yaml").read_text(), "live.yaml", str(folder))
     with LocalRun(candidate, clock=SystemClock(), serve=False) as run:
         run.run()
-    with serving(over_base(folder, store={"url": "shared"})) as run:
+    with serving(plan_on_base_model(folder, store={"url": "shared"})) as run:
         run.target.add_model(source, 0.5, new_columns=False)
         until(lambda: is_ready(run.target, "candidate"))
         with PredictClient(run.addresses, timeout_s=60.0) as client:
             for model in ("live", "candidate"):
                 assert client.predict({"user_id": 1}, [{"item_id": 1}], model=model).model == model
         url = str(folder / "weekly")
-        assert [key for key in base_models._HELD if key[0] == url] == [(url, newest_number(url))]
+        assert [key for key in base_models._HELD if key[0] == url] == [
+            (url, newest_base_number(url))
+        ]
     with pytest.raises(SpecError, match="put its job file on"):
-        followed_model(replace(source, folder=str(folder / "elsewhere")), build_spec)
+        describe_followed_model(replace(source, folder=str(folder / "elsewhere")), build_spec)
 
 
 @pytest.mark.parametrize(
@@ -158,7 +166,7 @@ def test_missing_or_incompatible_base_model_is_rejected(
     folder: Path, changes: dict[str, Any], match: str
 ) -> None:
     with pytest.raises(JobFileError, match=match):
-        over_base(folder, **changes)
+        plan_on_base_model(folder, **changes)
 
 
 def test_snapshot_of_an_untrained_job_cannot_be_a_base_model(folder: Path) -> None:
@@ -166,14 +174,16 @@ def test_snapshot_of_an_untrained_job_cannot_be_a_base_model(folder: Path) -> No
     found = base_models.StoredBases(weekly, weekly.store_url, SystemClock(), 1.0)
     [snapshot] = found.snapshots()
     empty = replace(snapshot.manifest, positions={"a": 0}, rows={"default": 0})
-    assert not found._invalid_record(snapshot)
-    assert "was created before job" in found._invalid_record(replace(snapshot, manifest=empty))
+    assert not found._incompatibility_reason(snapshot)
+    assert "was created before job" in found._incompatibility_reason(
+        replace(snapshot, manifest=empty)
+    )
 
 
 def test_job_features_keep_the_slots_of_the_base_model(folder: Path) -> None:
     item = {"name": "item", "kind": "categorical", "column": "item_id"}
     user = {"name": "user", "kind": "categorical", "column": "user_id"}
     new = {"name": "device", "kind": "categorical"}
-    plan = over_base(folder, features=[new, item, user], store={"url": "wider"})
+    plan = plan_on_base_model(folder, features=[new, item, user], store={"url": "wider"})
     slots = {field.name: field.slot for field in plan.examples.features.layout.fields}
     assert slots == {"user": 1, "item": 2, "device": 3}

@@ -12,7 +12,7 @@ from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.worker import retrieval_sampler
 
 pytestmark = pytest.mark.system
@@ -50,7 +50,7 @@ def job_of(folder, keys, *, is_random=False, files=1, updates=0):
 
 
 def trained(job):
-    with LocalRun(resolve(load_job(job)), clock=SystemClock(), serve=False) as run:
+    with LocalRun(resolve_plan(load_job(job)), clock=SystemClock(), serve=False) as run:
         run.run()
         return run.metrics.retrieval and run.metrics.retrieval.total(), run.digest()
 

@@ -9,9 +9,9 @@ import pytest
 
 from tests.conditions import until
 from tests.e2e.processes import Process, start
-from tests.e2e.served_models import is_ready, plan_of, source_of, visited
+from tests.e2e.served_models import background_requests, is_ready, plan_of, source_of
 from tests.e2e.serving import serving
-from trilith.cluster.status_page.health import problems_of
+from trilith.cluster.status_page.health import find_problems
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 __all__ = ["start"]
 
 
-def reported(run: LocalRun) -> list[tuple[str, str]]:
+def reported_problems(run: LocalRun) -> list[tuple[str, str]]:
     """What the page calls wrong with the job behind the model that answers."""
-    found = problems_of(run.job.snapshot())
+    found = find_problems(run.job.snapshot())
     return [(problem.level, problem.text) for problem in found if "The live model" in problem.text]
 
 
@@ -47,17 +47,17 @@ def test_trainer_death_of_the_served_model_is_reported(
     until(lambda: (newest := catalog.newest_intact()) and newest.holds_model, "a checkpoint")
     with (
         serving(plan_of(source_of(tmp_path, "champion"), tmp_path)) as run,
-        visited(run.addresses) as answers,
+        background_requests(run.addresses) as answers,
     ):
         run.target.add_model(candidate, 0.0, new_columns=False)
         until(lambda: is_ready(run.target, "candidate"))
         until(lambda: all(model.behind_s == 0.0 for model in run.target.models()))
         run.target.promote("candidate", max_behind_s=60.0)
         until(lambda: state_of(run.target.status().models[0]) == "alive")
-        assert reported(run) == []  # its stream has ended, and it lives
+        assert reported_problems(run) == []  # its stream has ended, and it lives
         trainer.end(signal.SIGKILL)
-        until(lambda: reported(run))
-        [(level, text)] = reported(run)
+        until(lambda: reported_problems(run))
+        [(level, text)] = reported_problems(run)
         assert level == "bad"
         assert f"the job candidate has died (process {trainer.pid} on " in text
         live, own = run.target.status().models

@@ -18,8 +18,8 @@ from trilith.job import load_job, parse_job
 from trilith.job.data_notes import repeats
 from trilith.job.data_notes.preview import DataPreview
 from trilith.job.errors import JobFileError
-from trilith.job.plan import with_options
-from trilith.job.planner import configure, resolve
+from trilith.job.plan import with_cli_overrides
+from trilith.job.planner import configure, resolve_plan
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.progress import RunProgress
 
 
-def learned(file: Path, most: int | None = None) -> tuple[RunProgress, dict[int, bytes], str]:
+def run_job(file: Path, most: int | None = None) -> tuple[RunProgress, dict[int, bytes], str]:
     """How it went, the weights by fid, and the digest."""
-    plan = with_options(resolve(load_job(file)), max_examples=most, keep_going=False)
+    plan = with_cli_overrides(resolve_plan(load_job(file)), max_examples=most, keep_going=False)
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
         progress = run.run(threading.Event())
         rows = rows_of(run, "default")
@@ -59,7 +59,7 @@ def test_duplicate_events_are_not_trained_on(tmp_path: Path, changes: dict[str, 
         folder = tmp_path / str(again)
         folder.mkdir()
         write_log(folder, again=again)
-        progress, weights, _ = learned(job(folder, **changes))
+        progress, weights, _ = run_job(job(folder, **changes))
         assert progress.repeated == (300 if again else 0)
         assert not progress.quarantined
         found.append((progress.examples, weights))
@@ -71,10 +71,10 @@ def test_resumed_run_still_detects_duplicates(tmp_path: Path) -> None:
     """With a window that ends within the log, so that what is forgotten when is part of it."""
     write_log(tmp_path, again=True)
     source = {"format": "jsonl", "path": "log", "unique": {"column": "messageId", "within": "30m"}}
-    whole = learned(job(tmp_path, source=source))
+    whole = run_job(job(tmp_path, source=source))
     file = job(tmp_path, source=source, store={"url": "store"})
     for most in (320, 640, None):
-        parts = learned(file, most)
+        parts = run_job(file, most)
     assert parts[0].examples == whole[0].examples
     assert parts[0].repeated == whole[0].repeated > 100
     assert parts[1:] == whole[1:]
@@ -86,7 +86,7 @@ def test_store_resumes_with_deduplication_on_or_off(tmp_path: Path) -> None:
     plain = {"format": "jsonl", "path": "log"}
     counts = []
     for source, most in ((plain, 320), ({**plain, "unique": "messageId"}, 640), (plain, None)):
-        progress, _, _ = learned(job(tmp_path, source=source, store={"url": "store"}), most)
+        progress, _, _ = run_job(job(tmp_path, source=source, store={"url": "store"}), most)
         counts.append(progress.repeated)
     assert counts[0] == 0 < counts[1] == counts[2]
 
@@ -165,8 +165,10 @@ def test_duplicates_in_the_first_records_suggest_the_unique_setting(
     (tmp_path / "log" / "0.jsonl").write_text(text)
     source = {"format": "jsonl", "path": "log"}
     loaded = load_job(job(tmp_path, **{"source": source, **changes}))
-    plan = resolve(loaded)
-    notes = list(repeats.check(DataPreview(loaded, plan.examples, (), plan.source)))
+    plan = resolve_plan(loaded)
+    notes = list(
+        repeats.check_duplicate_events(DataPreview(loaded, plan.examples, (), plan.source))
+    )
     assert len(notes) == bool(repeated)
     if repeated:
         assert notes[0].startswith(
@@ -183,4 +185,6 @@ def test_impressions_that_share_an_id_are_not_deduplicated(tmp_path: Path) -> No
     text = "".join(json.dumps(row) + "\n" for row in rows)
     (tmp_path / "log" / "0.jsonl").write_text(text)
     loaded = load_job(job(tmp_path, source={"format": "jsonl", "path": "log"}))
-    assert not list(repeats.check(DataPreview(loaded, resolve(loaded).examples, ())))
+    assert not list(
+        repeats.check_duplicate_events(DataPreview(loaded, resolve_plan(loaded).examples, ()))
+    )

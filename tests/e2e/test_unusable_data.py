@@ -52,7 +52,9 @@ def test_wrong_label_has_its_own_exit_code_and_trains_fully_once_fixed(
     assert "400 of 500 records cannot be used" in result.output
     assert "label.positive_if" in result.output
     assert "--keep-going" in result.output
-    newest = CheckpointCatalog(open_location(str(tmp_path / "store"))).survey().newest
+    newest = (
+        CheckpointCatalog(open_location(str(tmp_path / "store"))).take_inventory().newest_manifest
+    )
     assert newest is None or not any(newest.positions.values())
     rule = {"column": "stars", "positive_if": ">= 4"}
     result = run("train", job_on(tmp_path, stars, label=rule), "--plain")

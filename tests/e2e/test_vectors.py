@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from tests.e2e.shop import ITEM, LOOK, USER, query, records, shop_job, stored, train
+from tests.e2e.shop import ITEM, LOOK, USER, open_job_store, query, records, shop_job, train
 from trilith.base.clock import SystemClock
 from trilith.model.encoder.text_encoder import TextEncoder
 from trilith.model.errors import FeatureError, ModelError
@@ -98,9 +98,9 @@ def test_examples_and_requests_get_the_latest_vector_of_their_item(
     )
     train(job, on_batch=lambda *of: seen.extend(of[1].dense.tolist()))
     assert seen == expected
-    predictor = stored(job).predictor(SystemClock())
+    predictor = open_job_store(job).predictor(SystemClock())
     requested = query(predictor, {}, [{"item": item} for item in known])
-    assert predictor.batch_of(requested).dense.tolist() == [*known.values()]
+    assert predictor.build_batch(requested).dense.tolist() == [*known.values()]
     explained = predictor.explain(query(predictor, {}, [{"item": "i1"}])).explanation
     assert [contribution.feature for contribution in explained.contributions] == [
         "user",
@@ -165,9 +165,9 @@ def encoder(tmp_path) -> str:
     }
     (tmp_path / "words/tokenizer.json").write_text(json.dumps(tokenizer))
     graph = Graph()
-    found = graph.node("Gather", np.eye(3), graph.input("input_ids", np.int64, "tokens"))
+    found = graph.add_node("Gather", np.eye(3), graph.add_input("input_ids", np.int64, "tokens"))
     (tmp_path / "words/onnx/model.onnx").write_bytes(
-        graph.serialized("out", found.then("Squeeze", [0]), 3)
+        graph.serialize("out", found.apply("Squeeze", [0]), 3)
     )
     return str(tmp_path / "words")
 
@@ -175,8 +175,10 @@ def encoder(tmp_path) -> str:
 @pytest.mark.system
 @pytest.mark.usefixtures("encoder")
 def test_each_text_is_encoded_once(tmp_path, monkeypatch) -> None:
-    encoded, encode, seen = [], TextEncoder._encoded, []
-    monkeypatch.setattr(TextEncoder, "_encoded", lambda *of: encoded.append(of[1]) or encode(*of))
+    encoded, encode, seen = [], TextEncoder._encode_one, []
+    monkeypatch.setattr(
+        TextEncoder, "_encode_one", lambda *of: encoded.append(of[1]) or encode(*of)
+    )
     titles = ["red lamp", " lamp", None, "", "N/A"] * 30
     shown = [{**record, "title": title} for record, title in zip(records(150), titles, strict=True)]
     title = {"name": "title", "kind": "text", "encoder": "words", "size": 3}

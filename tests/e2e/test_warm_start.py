@@ -14,7 +14,7 @@ from trilith.base.errors import NoCheckpointError
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.optimizers import OPTIMIZERS
@@ -42,10 +42,10 @@ SLOTS = np.uint64(48)
 def plan_of(store: Path, **changes: Any) -> Plan:
     features = changes.pop("features", [USER, ITEM, TAGS, AGE])
     settings = {"model": DEEP, "admin": "off", "store": {"url": str(store)}, **changes}
-    return resolve(parse_job(job_text(features=features, **settings)))
+    return resolve_plan(parse_job(job_text(features=features, **settings)))
 
 
-def begun(store: Path, other: Path, **changes: Any) -> list[str]:
+def warm_start_job(store: Path, other: Path, **changes: Any) -> list[str]:
     """Begin a new model with the other one's, and learn nothing; what was said."""
     said: list[str] = []
     plan = plan_of(store, init_from={"store": str(other)}, **changes)
@@ -54,13 +54,13 @@ def begun(store: Path, other: Path, **changes: Any) -> list[str]:
     return said
 
 
-def held_in(store: Path) -> tuple[dict[str, TableDelta], Block]:
+def stored_rows(store: Path) -> tuple[dict[str, TableDelta], Block]:
     """The rows of the newest checkpoint, and the header of its first shard."""
     location = open_location(str(store))
     manifest = CheckpointCatalog(location).newest_intact()
     assert manifest is not None
     reader = CheckpointReader(location, manifest)
-    rows, header = reader.rows(0, 1_024), reader.header(0)
+    rows, header = reader.read_rows(0, 1_024), reader.header(0)
     assert header is not None
     return rows, header
 
@@ -76,11 +76,11 @@ def learned(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_same_job_copies_everything_except_the_stream_position(
     learned: Path, tmp_path: Path
 ) -> None:
-    said = begun(tmp_path / "new", learned)
+    said = warm_start_job(tmp_path / "new", learned)
     assert said == [
         f"starting from checkpoint {CheckpointCatalog(open_location(str(learned))).newest_cursor().epoch} of {learned}"
     ]
-    (before, old), (after, new) = held_in(learned), held_in(tmp_path / "new")
+    (before, old), (after, new) = stored_rows(learned), stored_rows(tmp_path / "new")
     assert before.keys() == after.keys()
     for name, rows in before.items():
         for column in ("fids", "weights", "state", "last_seen_s"):
@@ -106,9 +106,9 @@ def test_different_optimizer_keeps_the_weights_and_resets_its_state(
     learned: Path, tmp_path: Path
 ) -> None:
     ftrl = {"kind": "ftrl", "alpha": 0.1, "beta": 1.0}
-    said = begun(tmp_path / "new", learned, tables={"default": {"optimizer": ftrl}})
+    said = warm_start_job(tmp_path / "new", learned, tables={"default": {"optimizer": ftrl}})
     assert any("state reset: default: the optimizer is ftrl in the job" in s for s in said)
-    before, after = held_in(learned)[0]["default"], held_in(tmp_path / "new")[0]["default"]
+    before, after = stored_rows(learned)[0]["default"], stored_rows(tmp_path / "new")[0]["default"]
     np.testing.assert_array_equal(before.weights, after.weights)
     np.testing.assert_allclose(after.state[:, :5], -10 * after.weights, rtol=1e-6)
     assert not after.state[:, 5:].any()
@@ -118,22 +118,22 @@ def test_changed_or_removed_features_are_reported_and_the_rest_are_copied(
     learned: Path, tmp_path: Path
 ) -> None:
     by_comma, kept = {**TAGS, "separator": ","}, {**USER, "ttl": "1h"}
-    said = begun(tmp_path / "new", learned, features=[by_comma, kept, AGE])
+    said = warm_start_job(tmp_path / "new", learned, features=[by_comma, kept, AGE])
     assert [line for line in said if "starting from" not in line] == [
         "reset: tags: separator is ',' in the job, '|' in the store",
         "not copied, because the job does not have them: item",
         "changed settings for user: kept 3600 s, all admitted; previously kept for ever, all admitted",
     ]
-    before, after = held_in(learned)[0]["default"], held_in(tmp_path / "new")[0]["default"]
+    before, after = stored_rows(learned)[0]["default"], stored_rows(tmp_path / "new")[0]["default"]
     users = before.fids >> SLOTS == 1
     np.testing.assert_array_equal(before.fids[users], after.fids)
     np.testing.assert_array_equal(before.weights[users], after.weights)
 
 
 def test_changed_dimensions_are_reinitialized(learned: Path, tmp_path: Path) -> None:
-    said = begun(tmp_path / "new", learned, model={**DEEP, "dim": 6})
+    said = warm_start_job(tmp_path / "new", learned, model={**DEEP, "dim": 6})
     assert "reset: default: a row has 7 weights in the job, 5 in the store" in said
-    rows, header = held_in(tmp_path / "new")
+    rows, header = stored_rows(tmp_path / "new")
     assert rows == {}
     assert {"mlp.0.weight", "mlp.0.bias"} - header.dense.keys() == {"mlp.0.weight"}
 
@@ -149,11 +149,11 @@ def test_initial_optimizer_state_matches_that_of_a_new_row(kind: str) -> None:
 
 def test_invalid_warm_start_source_is_rejected(learned: Path, tmp_path: Path) -> None:
     with pytest.raises(JobFileError, match=r"init_from.*add store"):
-        resolve(parse_job(job_text(init_from={"store": str(learned)})))
+        resolve_plan(parse_job(job_text(init_from={"store": str(learned)})))
     with pytest.raises(JobFileError, match="is the job's own store"):
         plan_of(learned, init_from={"store": str(learned)})
     with pytest.raises(NoCheckpointError, match="holds no model to start from"):
-        begun(tmp_path / "new", tmp_path / "nothing")
+        warm_start_job(tmp_path / "new", tmp_path / "nothing")
     by_name = plan_of(tmp_path / "new", init_from={"store": str(learned), "checkpoint": "launch"})
     with pytest.raises(NoCheckpointError, match="has no checkpoint 'launch'"):
         LocalRun(by_name, clock=ManualClock(1), serve=False)

@@ -108,7 +108,7 @@ def main() -> None:
     writing.start()
     print(server.port, flush=True)
     for _ in sys.stdin:
-        print(json.dumps([server.serving, server.pids, server.fork_server_pid]), flush=True)
+        print(json.dumps([server.serving_count, server.pids, server.fork_server_pid]), flush=True)
     ended.set()
     writing.join()
     server.stop()

@@ -62,7 +62,7 @@ class Appending:
         self._stop.set()
         self.process.kill()
 
-    def begin_again(self) -> None:
+    def restart(self) -> None:
         """Kill the service, and start it on the same address."""
         self.kill()
         self.process, _ = self._begin(self._listen)
@@ -127,7 +127,7 @@ class Appending:
         source = LogSource(self._folder / STREAM, ["n"])
         for chunk in source.read(source.partitions()[0], 0):
             self._followed.extend(chunk.columns["n"].to_pylist() if len(chunk.offsets) else [])
-            if chunk.is_quiet:
+            if chunk.is_idle_marker:
                 if self._stop.is_set() and len(self._followed) >= sum(self._given):
                     return
                 source.wait(0.02)

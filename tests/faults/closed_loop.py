@@ -9,8 +9,8 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Self
 
 from tests.conditions import until
-from tests.e2e.counted import counted
-from tests.e2e.processes import begin
+from tests.e2e.counted import total_views_and_clicks
+from tests.e2e.processes import start_command
 from tests.ports import free_port
 from trilith.api.client import Client
 from trilith.base.clock import SystemClock
@@ -23,12 +23,12 @@ from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.stream.events import NOT
 from trilith.job import load_job
 from trilith.job.opening.checkpoint import Checkpoint
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.schema.document import parse_document
 from trilith.ps.store.opening import open_location
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
-from trilith.worker.state import state_in
+from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -98,13 +98,13 @@ def records(job: Path, stream: str, columns: Sequence[str] | None = None) -> lis
     return [row for batch in batches for row in batch.to_pylist()]
 
 
-def learned(admin: str) -> int:
+def trained_examples(admin: str) -> int:
     """How many examples the loop has learned from."""
     with AdminClient(admin, timeout_s=END_S) as client:
         return client.status().examples
 
 
-def joined(job: Path) -> dict[tuple[str, int], int]:
+def expected_labels(job: Path) -> dict[tuple[str, int], int]:
     """The label of each impression, by the definition."""
     columns = ("request_id", "item", "event_ts_us")
     shown = {
@@ -164,12 +164,12 @@ class ClosedLoop:
     def __exit__(self, *_: object) -> None:
         self._resources.close()
 
-    def begin_again(self) -> None:
+    def restart_until_serving(self) -> None:
         """Kill the process, and start another, until one serves."""
-        self.kill_and_begin()
+        self.kill_and_restart()
         wait_ready(self._serve)
 
-    def kill_and_begin(self) -> None:
+    def kill_and_restart(self) -> None:
         """Kill the process, and start another."""
         self.process.kill()
         self.process.join()
@@ -202,15 +202,15 @@ class ClosedLoop:
         """
         self.site.stop()
         self._client.flush()
-        until_s, before, wanted = self._clock.monotonic_s() + END_S, None, joined(self.job)
+        until_s, before, wanted = self._clock.monotonic_s() + END_S, None, expected_labels(self.job)
         # What was shown last is still being written when the site has closed, and then joined and learned.
         while before != wanted:
             while True:
                 threading.Event().wait(1.0)
-                if learned(self._admin) >= len(wanted):
+                if trained_examples(self._admin) >= len(wanted):
                     break
                 assert self._clock.monotonic_s() < until_s, "impressions are pending for ever"
-            before, wanted = wanted, joined(self.job)
+            before, wanted = wanted, expected_labels(self.job)
         self.process.terminate()
         self.process.join(60)
         assert self.process.exitcode == 0
@@ -223,17 +223,19 @@ class ClosedLoop:
             (example["request_id"], example["item"]): example["click"] for example in examples
         } == wanted
         assert sum(wanted.values()) > 0
-        state = state_in(OfflineStore.at(self._store).manifest(None))
+        state = read_worker_state(OfflineStore.open(self._store).manifest(None))
         assert state is not None
         assert state.examples == len(examples)
         return examples
 
     def counted(self) -> tuple[int, int]:
         """Views and clicks, as the store has them counted."""
-        plan = resolve(load_job(self.job), follow=True)
-        manifest = OfflineStore.at(self._store).manifest(None)
+        plan = resolve_plan(load_job(self.job), follow=True)
+        manifest = OfflineStore.open(self._store).manifest(None)
         location = open_location(self._store)
-        return counted(Checkpoint.of(plan, location, manifest, print).predictor(self._clock))
+        return total_views_and_clicks(
+            Checkpoint.of(plan, location, manifest, print).predictor(self._clock)
+        )
 
     def _is_up(self) -> bool:
         if self.process.exitcode is not None:
@@ -246,7 +248,7 @@ class ClosedLoop:
                 return False
 
     def _begin(self) -> BaseProcess:
-        return begin(self.job.parent / "said.txt", "serve", self.job, "--plain")
+        return start_command(self.job.parent / "said.txt", "serve", self.job, "--plain")
 
     def _end(self) -> None:
         self.process.kill()

@@ -19,7 +19,7 @@ from tests.cluster.admin.job import RecordingJob
 from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
 from tests.ps.net import served
-from tests.ps.shards import make
+from tests.ps.shards import make_shard
 from tests.serving.world import make_world
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.job_target import JobTarget
@@ -39,7 +39,7 @@ class _Planning(JobTarget):
         return super().reshard(shards, dry_run=True)
 
 
-def a_job(folder: Path, stack: ExitStack) -> JobTarget:
+def start_job(folder: Path, stack: ExitStack) -> JobTarget:
     """Start a job in this process, and wait until it has trained on its stream and saved a checkpoint."""
     job = Job("counting", shards=2, records=700, replicas=0, store=folder, commit_every_s=0.05)
     run = stack.enter_context(LocalRun(plan_of(job), clock=SystemClock(), serve=False))
@@ -62,11 +62,11 @@ def main() -> None:
     logging.basicConfig(level=logging.WARNING, stream=sys.stderr)
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        job = a_job(folder / "store", stack) if "--job" in sys.argv else RecordingJob()
+        job = start_job(folder / "store", stack) if "--job" in sys.argv else RecordingJob()
         predict = stack.enter_context(make_world().server())
         events = stack.enter_context(EventsServer(folder / "streams"))
         admin = stack.enter_context(AdminServer(job))
-        data = stack.enter_context(served.serve(served.ConcurrentShard(make())))
+        data = stack.enter_context(served.serve(served.ConcurrentShard(make_shard())))
         ports = {
             "predict": predict.target,
             "events": events.address,

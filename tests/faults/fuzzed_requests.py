@@ -11,7 +11,7 @@ import msgpack
 import numpy as np
 import pyarrow as pa
 
-from tests.faults.mutations import bytes_changed, frame_changed, head_changed, values_changed
+from tests.faults.mutations import mutate_bytes, mutate_frame, mutate_header, mutate_values
 from tests.ps.shards import make_push
 from trilith.cluster.admin import admin_pb2 as admin
 from trilith.ingest import events_pb2 as events
@@ -86,12 +86,15 @@ _ASKED = messages.TargetShard(0, 1)
 _FIDS = {"linear": np.arange(5, dtype=np.uint64), "factors": np.arange(3, dtype=np.uint64)}
 # The path of a request that travels as a frame, on a connection of its own.
 FRAME = "frame"
-_FRAMED = messages.pull_request(_FIDS, dense=True), messages.push_request(make_push(1, 0, 10))
+_FRAMED = (
+    messages.encode_pull_request(_FIDS, dense=True),
+    messages.encode_push_request(make_push(1, 0, 10)),
+)
 _SHARD_CALLS = {
-    connection.FENCE: messages.fence_request(_ASKED, {"p": 0, "q": 0}),
-    connection.POSITIONS: messages.positions_request(_ASKED),
-    connection.READ: messages.read_request(_ASKED, Cursor(0, 0), 0),
-    connection.BASE: messages.base_request(_ASKED),
+    connection.FENCE: messages.encode_fence_request(_ASKED, {"p": 0, "q": 0}),
+    connection.POSITIONS: messages.encode_positions_request(_ASKED),
+    connection.READ: messages.encode_read_request(_ASKED, Cursor(0, 0), 0),
+    connection.BASE: messages.encode_base_request(_ASKED),
 }
 PORTS = (*_MESSAGES, "data")
 
@@ -107,25 +110,27 @@ class Fuzzed:
     is_gzipped: bool
 
 
-def fuzzed(seed: int, number: int) -> Fuzzed:
+def make_fuzzed_request(seed: int, number: int) -> Fuzzed:
     """The n-th request of a seed, the same each time."""
     rng = random.Random(f"{seed}/{number}")  # noqa: S311
     port = rng.choice((*PORTS, "predict"))
     is_gzipped = rng.random() < 0.1
     if port == "data" and rng.random() < 0.4:
-        return Fuzzed(port, FRAME, frame_changed(rng.choice(_FRAMED), rng), None, is_gzipped=False)
+        return Fuzzed(port, FRAME, mutate_frame(rng.choice(_FRAMED), rng), None, is_gzipped=False)
     if port == "data":
         method = rng.choice(list(_SHARD_CALLS))
         body = _SHARD_CALLS[method]
-        change = head_changed if rng.random() < 0.7 else bytes_changed
-        return Fuzzed(port, connection.path(method), change(body, rng), None, is_gzipped)
+        change = mutate_header if rng.random() < 0.7 else mutate_bytes
+        return Fuzzed(
+            port, connection.grpc_method_path(method), change(body, rng), None, is_gzipped
+        )
     path = rng.choice(list(_MESSAGES[port]))
     request = rng.choice(_MESSAGES[port][path])
     kind = type(request)
     if rng.random() < 0.5:
         changed = kind()
         changed.CopyFrom(request)
-        values_changed(changed, rng)
+        mutate_values(changed, rng)
         return Fuzzed(port, path, changed.SerializeToString(), kind, is_gzipped)
-    body = bytes_changed(request.SerializeToString(), rng)
+    body = mutate_bytes(request.SerializeToString(), rng)
     return Fuzzed(port, path, body, kind, is_gzipped)

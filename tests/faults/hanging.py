@@ -44,7 +44,7 @@ class Hangs:
         threading.Event().wait(seconds)
         self.done.append(seconds)
         if wake:
-            signal_to(pid, signal.SIGCONT)
+            send_signal_if_alive(pid, signal.SIGCONT)
         return True
 
     def pause(self, longest_s: float) -> None:
@@ -54,7 +54,7 @@ class Hangs:
 
 def stop(pid: int) -> bool:
     """Have a process stand still; returns once it does. False: it has ended."""
-    signal_to(pid, signal.SIGSTOP)
+    send_signal_if_alive(pid, signal.SIGSTOP)
     until(lambda: state_of(pid) in "TZX", f"process {pid} to stand still")
     return state_of(pid) == "T"
 
@@ -67,13 +67,13 @@ def state_of(pid: int) -> str:
         return "X"
 
 
-def signal_to(pid: int, number: signal.Signals) -> None:
+def send_signal_if_alive(pid: int, number: signal.Signals) -> None:
     """Where there still is such a process."""
     with suppress(ProcessLookupError):
         os.kill(pid, number)
 
 
-def side_by_side(runs: Mapping[str, Callable[[], None]]) -> None:
+def run_concurrently(runs: Mapping[str, Callable[[], None]]) -> None:
     """Do all at once, each in a thread. Raises what failed, all of it, by the names of the runs."""
     errors: list[Exception] = []
     with ThreadPoolExecutor(len(runs)) as threads:

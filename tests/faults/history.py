@@ -18,7 +18,7 @@ from tests.faults.trainee import outcome_of
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from trilith.model.batch import Batch
@@ -83,7 +83,7 @@ def train_and_die(job_file: str, outcome_file: str, until_s: int, after_s: float
             is_near.set()
             threading.Timer(after_s, os.kill, (os.getpid(), signal.SIGKILL)).start()
 
-    plan = resolve(load_job(Path(job_file)))
+    plan = resolve_plan(load_job(Path(job_file)))
     with LocalRun(plan, clock=SystemClock(), serve=False, on_batch=on_batch) as run:
         run.run()
         outcome = outcome_of(run)

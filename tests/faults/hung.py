@@ -11,8 +11,8 @@ from tests.faults.appending import Appending
 from tests.faults.closed_loop import ClosedLoop
 from tests.faults.history import write_staged_job
 from tests.faults.jobs import write_job, write_stream
-from tests.faults.joined import Flow, begin, expected_of, joined_to_the_end
-from tests.faults.killing import DEADLINE_S, begin_life, kill, read_outcome, train_whole
+from tests.faults.joined import Flow, expected_of, join_to_end, start_joiner
+from tests.faults.killing import DEADLINE_S, kill, read_outcome, start_trainee, train_uninterrupted
 from tests.faults.trainee import equal_counts
 from tests.processes import wait_until_gone
 
@@ -34,22 +34,24 @@ def train(folder: Path, hangs: Hangs, model: str) -> None:
     """A job that trains to the end of its stream: it comes to what one comes to that nobody touched."""
     shards = int(hangs.rng.integers(1, 4))
     stream = write_stream(folder, int(hangs.rng.integers(1 << 30)), 8_000, partitions=2)
-    whole = train_whole(write_job(folder, stream, model=model, shards=shards, store=None))
+    whole = train_uninterrupted(write_job(folder, stream, model=model, shards=shards, store=None))
     jobs = 0
     while hangs:
         store = folder / f"store-{jobs}"
         job = write_job(folder, stream, model=model, shards=shards, store=store)
-        assert _outcome(job, hangs, longest_life_s=0.5) == whole
+        assert _run_with_hangs(job, hangs, longest_life_s=0.5) == whole
         jobs += 1
 
 
-def switch(folder: Path, hangs: Hangs) -> None:
+def check_history_switch(folder: Path, hangs: Hangs) -> None:
     """A job that goes over from a history to a live stream: each event counts as often as it should."""
     jobs = 0
     while hangs:
         seed = int(hangs.rng.integers(1 << 30))
         job = write_staged_job(folder / str(jobs), seed, records=3_000, passes=1 + jobs % 2)
-        assert equal_counts(_outcome(job.file, hangs, longest_life_s=0.2)["counts"], job.counts)
+        assert equal_counts(
+            _run_with_hangs(job.file, hangs, longest_life_s=0.2)["counts"], job.counts
+        )
         jobs += 1
 
 
@@ -66,14 +68,14 @@ def join(folder: Path, hangs: Hangs, policy: str) -> None:
     writer.start()
     try:
         while hangs:
-            process = begin(folder, policy, follow=True, idle_s=_IDLE_S)
-            _endure(process, hangs, longest_life_s=2.0)
+            process = start_joiner(folder, policy, follow=True, idle_s=_IDLE_S)
+            _hang_repeatedly(process, hangs, longest_life_s=2.0)
             kill(process)
     finally:
         has_ended.set()
         writer.join()
         flow.end()
-    assert joined_to_the_end(folder, policy) == expected_of(policy, flow)
+    assert join_to_end(folder, policy) == expected_of(policy, flow)
 
 
 def append(folder: Path, hangs: Hangs) -> None:
@@ -81,12 +83,12 @@ def append(folder: Path, hangs: Hangs) -> None:
     with Appending(folder, _TIMEOUT_S, pause_s=0.1) as appending:
         while hangs:
             appending.wait_acknowledged()
-            if _endure(appending.process, hangs, longest_life_s=0.5, most=1):
-                appending.begin_again()
+            if _hang_repeatedly(appending.process, hangs, longest_life_s=0.5, most=1):
+                appending.restart()
         appending.finish()
 
 
-def respond(hangs: Hangs) -> None:
+def check_serving(hangs: Hangs) -> None:
     """The processes of a replica: no prediction fails, as others answer and take the place of who hangs."""
     seen: set[int] = set()
     life = Life()
@@ -121,21 +123,23 @@ def learn_from_visitors(folder: Path, hangs: Hangs) -> None:
             hangs.pause(4.0)
             assert hangs.hang(loop.process.pid)
             if hangs.rng.random() < _KILLED:
-                loop.begin_again()
+                loop.restart_until_serving()
         loop.finish()
 
 
-def _outcome(job: Path, hangs: Hangs, *, longest_life_s: float) -> dict[str, Any]:
+def _run_with_hangs(job: Path, hangs: Hangs, *, longest_life_s: float) -> dict[str, Any]:
     """What a job comes to whose processes hang, and are killed now and then, until one reaches the end."""
-    process = begin_life(job)
-    while _endure(process, hangs, longest_life_s):
-        process = begin_life(job)
+    process = start_trainee(job)
+    while _hang_repeatedly(process, hangs, longest_life_s):
+        process = start_trainee(job)
     process.join(DEADLINE_S)
     assert process.exitcode == 0, f"the run ended with {process.exitcode}"
     return read_outcome(job.with_suffix(".outcome"))
 
 
-def _endure(process: Any, hangs: Hangs, longest_life_s: float, most: int | None = None) -> bool:
+def _hang_repeatedly(
+    process: Any, hangs: Hangs, longest_life_s: float, most: int | None = None
+) -> bool:
     """Have a process hang again and again, until it ends, was killed, or there are no more; whether it was killed."""
     while hangs and most != 0:
         hangs.pause(longest_life_s)

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from tests.e2e.jobs import TORCH
-from trilith.model.fids import fid
-from trilith.ps.stream import title_of
+from trilith.model.fids import make_fid
+from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,7 +32,7 @@ class Stream:
     def counts(self, skips: Skips | None = None) -> Counter[int]:
         """How often each fid occurs outside the ranges that are left out."""
         found: Counter[int] = Counter()
-        left_out = {title_of(name): ranges for name, ranges in (skips or {}).items()}
+        left_out = {display_name(name): ranges for name, ranges in (skips or {}).items()}
         for partition, records in self.fids.items():
             ranges = left_out.get(partition, ())
             for offset, fids in enumerate(records):
@@ -59,7 +59,7 @@ def write_stream(folder: Path, seed: int, records: int, partitions: int) -> Stre
         partition = f"part-{number}.jsonl"
         (folder / partition).write_text("\n".join(lines) + "\n")
         fids[partition] = [
-            (fid(USER_SLOT, user), fid(ITEM_SLOT, item))
+            (make_fid(USER_SLOT, user), make_fid(ITEM_SLOT, item))
             for user, item in zip(users.tolist(), items.tolist(), strict=True)
         ]
     return Stream(folder, fids)

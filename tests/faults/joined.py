@@ -49,7 +49,7 @@ class Flow:
         self._log.close()
 
 
-def begin(folder: Path, policy: str, **options: Any) -> Any:
+def start_joiner(folder: Path, policy: str, **options: Any) -> Any:
     """A process that joins; options: of tests.faults.joining.join."""
     process = _processes.Process(
         target=join, args=(str(folder), policy), kwargs=options, daemon=True
@@ -58,9 +58,9 @@ def begin(folder: Path, policy: str, **options: Any) -> Any:
     return process
 
 
-def joined_to_the_end(folder: Path, policy: str) -> Counter[Any]:
+def join_to_end(folder: Path, policy: str) -> Counter[Any]:
     """All examples, once nobody writes any more."""
-    process = begin(folder, policy, follow=False)
+    process = start_joiner(folder, policy, follow=False)
     process.join(DEADLINE_S)
     assert process.exitcode == 0
     source = LogSource(folder / "examples", follow=False)

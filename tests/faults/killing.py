@@ -34,10 +34,10 @@ class Ended:
     kills: int
 
 
-def train_whole(job: Path, operation: str | None = None) -> dict[str, Any]:
+def train_uninterrupted(job: Path, operation: str | None = None) -> dict[str, Any]:
     """The outcome of a life that nobody cuts short."""
     outcome_file = job.with_suffix(".outcome")
-    process = _begin(job, outcome_file, operation=operation)
+    process = _start_process(job, outcome_file, operation=operation)
     process.join(DEADLINE_S)
     assert process.exitcode == 0, f"the run ended with {process.exitcode}"
     return read_outcome(outcome_file)
@@ -56,7 +56,7 @@ def train_and_kill(
     assert train_and_crash(job, commit, 3), "the run ended before its third checkpoint"
     kills = 1
     while kills < most_kills:
-        process = _begin(job, outcome_file)
+        process = _start_process(job, outcome_file)
         process.join(rng.uniform(0.0, longest_life_s))
         exit_code = kill(process)
         if exit_code != -signal.SIGKILL:
@@ -64,13 +64,13 @@ def train_and_kill(
             break
         kills += 1
     else:
-        return Ended(train_whole(job), kills)
+        return Ended(train_uninterrupted(job), kills)
     return Ended(read_outcome(outcome_file), kills)
 
 
 def train_and_crash(job: Path, mark: Mark, occurrence: int, operation: str | None = None) -> bool:
     """One life that dies before a step of a protocol; whether it came to that step."""
-    process = _begin(job, job.with_suffix(".outcome"), (mark, occurrence), operation)
+    process = _start_process(job, job.with_suffix(".outcome"), (mark, occurrence), operation)
     process.join(DEADLINE_S)
     assert process.exitcode in (0, -signal.SIGKILL), f"the run ended with {process.exitcode}"
     return process.exitcode == -signal.SIGKILL
@@ -84,7 +84,7 @@ def kill(process: BaseProcess) -> int:
     return process.exitcode
 
 
-def begin(target: Callable[..., None], job: Path, outcome_file: Path, *args: object) -> int:
+def run_trainee(target: Callable[..., None], job: Path, outcome_file: Path, *args: object) -> int:
     """One life that may kill itself; its exit code."""
     process = _processes.Process(
         target=target, args=(str(job), str(outcome_file), *args), daemon=True
@@ -95,10 +95,10 @@ def begin(target: Callable[..., None], job: Path, outcome_file: Path, *args: obj
     return process.exitcode
 
 
-def begin_life(job: Path) -> BaseProcess:
-    """A process that trains on what there is; see trainee.train_what_there_is."""
+def start_trainee(job: Path) -> BaseProcess:
+    """A process that trains on what there is; see trainee.train_available_data."""
     process = _processes.Process(
-        target=trainee.train_what_there_is,
+        target=trainee.train_available_data,
         args=(str(job), str(job.with_suffix(".outcome"))),
         daemon=True,
     )
@@ -106,7 +106,7 @@ def begin_life(job: Path) -> BaseProcess:
     return process
 
 
-def _begin(
+def _start_process(
     job: Path,
     outcome_file: Path,
     crash_at: tuple[Mark, int] | None = None,

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 from google.protobuf.descriptor import FieldDescriptor
 
-from tests.ps.net.frames import described, sealed
+from tests.ps.net.frames import described, with_checksum
 from trilith.base.rpc.undecodable import is_repeated
-from trilith.ps.net.wire import MessageKind, Packed, seal_message
+from trilith.ps.net.wire import MessageKind, Packed, encode_message
 
 if TYPE_CHECKING:
     import random
@@ -30,7 +30,7 @@ _RANGES = {
 }
 
 
-def bytes_changed(data: bytes, rng: random.Random) -> bytes:
+def mutate_bytes(data: bytes, rng: random.Random) -> bytes:
     """One to four accidents to the bytes: flipped, dropped, repeated, cut short, lengths that lie."""
     out = bytearray(data)
     for _ in range(rng.randint(1, 4)):
@@ -53,7 +53,7 @@ def bytes_changed(data: bytes, rng: random.Random) -> bytes:
     return bytes(out)
 
 
-def values_changed(message: Message, rng: random.Random) -> None:
+def mutate_values(message: Message, rng: random.Random) -> None:
     """Change one to three values, counts or names somewhere in a message."""
     for _ in range(rng.randint(1, 3)):
         _change_one(message, rng)
@@ -77,14 +77,14 @@ def _change_one(message: Any, rng: random.Random) -> None:
         value.SetInParent()
         _change_one(value, rng)
     else:
-        setattr(message, field.name, _odd(field, rng))
+        setattr(message, field.name, _unusual_value(field, rng))
 
 
 def _change_map(entries: Any, fields: Any, rng: random.Random) -> None:
     known = list(entries)
-    key = rng.choice(known) if known and rng.random() < 0.7 else _odd(fields["key"], rng)
+    key = rng.choice(known) if known and rng.random() < 0.7 else _unusual_value(fields["key"], rng)
     if fields["value"].message_type is None:
-        entries[key] = _odd(fields["value"], rng)
+        entries[key] = _unusual_value(fields["value"], rng)
     elif key in entries and rng.random() < 0.1:
         del entries[key]
     else:
@@ -95,9 +95,9 @@ def _change_list(values: Any, field: Any, rng: random.Random) -> None:
     at = rng.randrange(len(values)) if values else None
     if field.message_type is None:
         if at is not None and rng.random() < 0.5:
-            values[at] = _odd(field, rng)
+            values[at] = _unusual_value(field, rng)
         else:
-            values.extend([_odd(field, rng)] * rng.choice((1, 1, 2, 500)))
+            values.extend([_unusual_value(field, rng)] * rng.choice((1, 1, 2, 500)))
     elif at is None or rng.random() < 0.1:
         values.add()
     elif rng.random() < 0.15:
@@ -108,7 +108,7 @@ def _change_list(values: Any, field: Any, rng: random.Random) -> None:
         _change_one(values[at], rng)
 
 
-def _odd(field: Any, rng: random.Random) -> Any:
+def _unusual_value(field: Any, rng: random.Random) -> Any:
     """A value that the field can carry, and that few clients send."""
     kind = field.cpp_type
     if kind == FieldDescriptor.CPPTYPE_BOOL:
@@ -125,15 +125,15 @@ def _odd(field: Any, rng: random.Random) -> Any:
 _PRELUDE = struct.Struct("<2sBBIQ")
 
 
-def head_changed(data: bytes, rng: random.Random) -> bytes:
+def mutate_header(data: bytes, rng: random.Random) -> bytes:
     """A message of the data path whose head says something else, with a checksum that fits (ps.net.wire)."""
     _, _, kind, head_bytes, _ = _PRELUDE.unpack_from(data)
     head = msgpack.unpackb(data[_PRELUDE.size : _PRELUDE.size + head_bytes])
     _change_fields(head, rng)
-    return seal_message(MessageKind(kind), head)
+    return encode_message(MessageKind(kind), head)
 
 
-def frame_changed(message: Packed, rng: random.Random) -> bytes:
+def mutate_frame(message: Packed, rng: random.Random) -> bytes:
     """Return a frame with a valid checksum, whose message has another layout, other numbers or other bytes."""
     description = msgpack.unpackb(msgpack.packb(message[0]))
     numbers, *arrays = message[1]
@@ -151,8 +151,8 @@ def frame_changed(message: Packed, rng: random.Random) -> bytes:
             )
         case _:
             whole = described(description, b"".join(message[1]))
-            return sealed(bytes_changed(whole, rng))
-    return sealed(described(description, b"".join((numbers, *arrays))))
+            return with_checksum(mutate_bytes(whole, rng))
+    return with_checksum(described(description, b"".join((numbers, *arrays))))
 
 
 def _change_fields(head: list[Any], rng: random.Random) -> None:
@@ -169,12 +169,12 @@ def _change_fields(head: list[Any], rng: random.Random) -> None:
             case 1 if at is not None:
                 inner.append(inner[at])
             case _ if at is not None:
-                inner[at] = _odd_field(rng)
+                inner[at] = _unusual_field(rng)
             case _:
-                inner.append(_odd_field(rng))
+                inner.append(_unusual_field(rng))
 
 
-def _odd_field(rng: random.Random) -> Any:
+def _unusual_field(rng: random.Random) -> Any:
     whole = rng.choice(_WHOLE) * rng.choice((1, 1, -1))
     return rng.choice(
         [max(whole, -(1 << 63)), rng.choice(_NUMBERS), rng.choice(_TEXTS), None, True, [], b"\xff", {"a": 1}, [[[]]]]

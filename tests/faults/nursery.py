@@ -11,14 +11,14 @@ from tests.faults.jobs import write_job, write_stream
 from tests.faults.trainee import prepare
 from tests.ingest.joiner.reference import records
 from tests.ingest.joiner.streams import streams
-from tests.unsynced import sync_nothing
+from tests.unsynced import disable_fsync
 from trilith.ingest.events_service.server import EventsServer
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 __all__ = ["EventsServer"]
 
-sync_nothing()
+disable_fsync()
 with tempfile.TemporaryDirectory(prefix="trilith-nursery-") as _folder:
     _stream = write_stream(Path(_folder), seed=0, records=64, partitions=1)
     for _model in (
@@ -28,7 +28,7 @@ with tempfile.TemporaryDirectory(prefix="trilith-nursery-") as _folder:
         *(["torch"] if "TRILITH_FAULTS" in os.environ else []),
     ):
         _job = write_job(Path(_folder), _stream, model=_model, shards=2, store=None)
-        prepare(resolve(load_job(_job)))
+        prepare(resolve_plan(load_job(_job)))
 
 _shown, _acted = (records(events) for events in streams(0, 30))
 assert _shown is not None

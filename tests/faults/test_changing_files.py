@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.faults.killing import DEADLINE_S, begin_life, kill
+from tests.faults.killing import DEADLINE_S, kill, start_trainee
 from tests.ingest.sources.changing_logs import ChangingLogs
 from tests.seeds import seed_of
 from trilith.cli.exit_codes import Exit
-from trilith.model.fids import fid
+from trilith.model.fids import make_fid
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,9 +60,9 @@ def write_job(folder: Path, logs: Path, shards: int, *, follow: bool) -> Path:
     return file
 
 
-def live(job: Path, logs: ChangingLogs, rng: random.Random) -> int:
+def run_and_kill(job: Path, logs: ChangingLogs, rng: random.Random) -> int:
     """One life amid changes, killed at a random instant if it has not ended; its exit code."""
-    process = begin_life(job)
+    process = start_trainee(job)
     end_s = time.monotonic() + rng.uniform(0.0, LONGEST_LIFE_S)
     while process.exitcode is None and time.monotonic() < end_s:
         logs.step()
@@ -70,11 +70,11 @@ def live(job: Path, logs: ChangingLogs, rng: random.Random) -> int:
     return kill(process)
 
 
-def end(job: Path) -> dict[str, Any]:
+def run_to_end(job: Path) -> dict[str, Any]:
     """A life that nobody cuts short, or changes anything in; what came of it."""
     outcome_file = job.with_suffix(".outcome")
     outcome_file.unlink(missing_ok=True)
-    process = begin_life(job)
+    process = start_trainee(job)
     process.join(DEADLINE_S)
     assert process.exitcode in {Exit.OK, Exit.SOURCE}
     outcome: dict[str, Any] = json.loads(outcome_file.read_text())
@@ -96,21 +96,21 @@ def test_readable_records_are_trained_on_once(
     ends: list[int] = []
     with ChangingLogs(folder, rng) as logs:
         while ends.count(-signal.SIGKILL) < KILLS:
-            ends.append(live(job, logs, rng))
+            ends.append(run_and_kill(job, logs, rng))
         changes = len(logs.changes)
         assert set(ends) <= {Exit.OK, Exit.SOURCE, -signal.SIGKILL}
         logs.settle()
     write_job(tmp_path, folder, shards, follow=False)
-    outcome = end(job)
+    outcome = run_to_end(job)
     if "error" in outcome:  # something was taken away from the last life
         print(outcome["error"])
-        outcome = end(job)
+        outcome = run_to_end(job)
     print(f"{changes} changes, {logs.written} records, lives that ended with {ends}")
     record_property("kills", ends.count(-signal.SIGKILL))
     record_property("changes of files", changes)
 
     counts = outcome["counts"]
     assert set(counts.values()) == {1.0}
-    assert {str(fid(SLOT, number)) for number in logs.readable()} <= counts.keys()
-    assert counts.keys() <= {str(fid(SLOT, number)) for number in range(logs.written)}
+    assert {str(make_fid(SLOT, number)) for number in logs.readable()} <= counts.keys()
+    assert counts.keys() <= {str(make_fid(SLOT, number)) for number in range(logs.written)}
     assert outcome["examples"] == len(counts)

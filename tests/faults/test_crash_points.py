@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.faults.jobs import write_job, write_stream
-from tests.faults.killing import train_and_crash, train_whole
+from tests.faults.killing import train_and_crash, train_uninterrupted
 from tests.faults.marks import Mark, marks_in
 from tests.faults.trainee import equal_counts
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -71,7 +71,7 @@ def test_a_crash_before_any_step_of_saving_loses_nothing(
     crashes = sum(train_and_crash(job, mark, occurrence) for occurrence in OCCURRENCES)
     assert crashes, "no run came to this step"
     record_property("crashes_between_steps", crashes)
-    outcome = train_whole(job)
+    outcome = train_uninterrupted(job)
     assert equal_counts(outcome["counts"], stream.counts())
     assert outcome["examples"] == sum(map(len, stream.fids.values()))
 
@@ -91,7 +91,7 @@ def test_operations_are_atomic_under_crashes(
     # The snapshots on the way are what "snapshot" goes through; the others come to it once.
     assert train_and_crash(job, mark, 1, operation), "the run did not come to this step"
     record_property("crashes_between_steps", 1)
-    outcome = train_whole(job)
+    outcome = train_uninterrupted(job)
     catalog = CheckpointCatalog(open_location(str(store)))
     skips = catalog.read(catalog.checkpoints()[-1].at).skips
     assert equal_counts(outcome["counts"], stream.counts(skips))
@@ -103,7 +103,7 @@ def test_uninterrupted_operation_completes(tmp_path: Path, operation: str) -> No
     store = tmp_path / "store"
     stream = write_stream(tmp_path, seed=5, records=OPERATED, partitions=2)
     job = write_job(tmp_path, stream, model="counting", shards=2, store=store)
-    outcome = train_whole(job, operation)
+    outcome = train_uninterrupted(job, operation)
     catalog = CheckpointCatalog(open_location(str(store)))
     manifests = [catalog.read(point.at) for point in catalog.checkpoints()]
     skips = manifests[-1].skips

@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.seeds import seed_of
-from tests.worker.streams import consistent
+from tests.worker.streams import assert_chunk_consistent
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
 from trilith.ingest.sources.delimited import DelimitedReader
@@ -55,7 +55,7 @@ _ODDITIES = [
 ]  # fmt: skip
 
 
-def seeded() -> random.Random:
+def seeded_rng() -> random.Random:
     """A failure shows the seed."""
     seed = seed_of()
     print(f"seed {seed}")
@@ -85,7 +85,7 @@ def mutated(text: bytes, rng: random.Random) -> bytes:
 
 @pytest.mark.parametrize("kind", _READERS)
 def test_every_mutated_record_is_parsed_or_rejected(kind: str, tmp_path: Path) -> None:
-    rng = seeded()
+    rng = seeded_rng()
     reasons: Counter[str] = Counter()
     header = (
         b"" if kind == "dat" or kind.startswith("jsonl") else ",".join(_COLUMNS).encode() + b"\n"
@@ -121,7 +121,7 @@ def is_text(value: bytes) -> bool:
     return True
 
 
-def stored(path: Path, table: pa.Table, rng: random.Random) -> None:
+def write_columnar(path: Path, table: pa.Table, rng: random.Random) -> None:
     """The table as a Parquet or Feather file with any compression."""
     if path.suffix == ".parquet":
         pq.write_table(
@@ -135,7 +135,7 @@ def stored(path: Path, table: pa.Table, rng: random.Random) -> None:
 
 @pytest.mark.parametrize("suffix", ["parquet", "arrow"])
 def test_columnar_record_with_invalid_utf8_is_rejected(suffix: str, tmp_path: Path) -> None:
-    rng = seeded()
+    rng = seeded_rng()
     reader = (ParquetReader if suffix == "parquet" else ArrowReader)(
         select=["user", "tags", "ts", "missing"], chunk_rows=500
     )
@@ -153,11 +153,11 @@ def test_columnar_record_with_invalid_utf8_is_rejected(suffix: str, tmp_path: Pa
             }
         )
         path = tmp_path / f"x.{suffix}"
-        stored(path, table, rng)
+        write_columnar(path, table, rng)
         [file] = find_files(str(path))
         chunks = list(reader.read(file, 0))
         for chunk in chunks:
-            consistent(chunk)
+            assert_chunk_consistent(chunk)
         assert {rejected.offset for chunk in chunks for rejected in chunk.rejected} == {
             i for i in range(_FILE_RECORDS) if not all(map(is_text, [users[i], *tags[i]]))
         }
@@ -165,7 +165,7 @@ def test_columnar_record_with_invalid_utf8_is_rejected(suffix: str, tmp_path: Pa
 
 @pytest.mark.parametrize("suffix", ["parquet", "arrow"])
 def test_a_damaged_file_gives_whole_chunks_or_a_source_error(suffix: str, tmp_path: Path) -> None:
-    rng = seeded()
+    rng = seeded_rng()
     table = pa.table(
         {
             "user": [f"u{i}é" for i in range(200)],
@@ -179,7 +179,7 @@ def test_a_damaged_file_gives_whole_chunks_or_a_source_error(suffix: str, tmp_pa
     path = tmp_path / f"x.{suffix}"
     ends: Counter[str] = Counter()
     for _ in range(_FILES):
-        stored(path, table, rng)
+        write_columnar(path, table, rng)
         data = bytearray(path.read_bytes())
         for _ in range(rng.randint(1, 3)):
             at = rng.randrange(len(data))
@@ -190,7 +190,7 @@ def test_a_damaged_file_gives_whole_chunks_or_a_source_error(suffix: str, tmp_pa
         [file] = find_files(str(path))
         try:
             for chunk in rng.choice(readers).read(file, 0):
-                consistent(chunk)
+                assert_chunk_consistent(chunk)
             ends["read"] += 1
         except SourceError:
             ends["damaged"] += 1

@@ -12,20 +12,26 @@ import numpy as np
 import pytest
 
 from tests.faults.jobs import write_job, write_stream
-from tests.faults.killing import train_whole
+from tests.faults.killing import train_uninterrupted
 from trilith.base.clock import SystemClock
 from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError, StoreError
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
-from trilith.ps.store.names import base_name, block_name, cursor_of, manifest_name, snapshot_file
+from trilith.ps.store.names import (
+    base_name,
+    block_name,
+    manifest_name,
+    parse_cursor,
+    snapshot_file_name,
+)
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer, ResumeSpec
-from trilith.ps.store.verify import verify
+from trilith.ps.store.verify import verify_store
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -70,11 +76,13 @@ class Whole:
             pinned = any(cursor == at and file != damaged for file, cursor in self.pins.items())
             if damaged == manifest_name(at) and not pinned:
                 continue
-            if all(self._has_way(n, cursor, damaged) for n, cursor in enumerate(self.cursors[at])):
+            if all(
+                self._is_restorable(n, cursor, damaged) for n, cursor in enumerate(self.cursors[at])
+            ):
                 return at
         return None
 
-    def _has_way(self, shard: int, at: Cursor, damaged: str) -> bool:
+    def _is_restorable(self, shard: int, at: Cursor, damaged: str) -> bool:
         if at == Cursor(0, 0):
             return True
         base, block = base_name(shard, at), block_name(shard, at)
@@ -82,7 +90,7 @@ class Whole:
             return True
         if block not in self.files or block == damaged:
             return False
-        return self._has_way(shard, self.follows[block], damaged)
+        return self._is_restorable(shard, self.follows[block], damaged)
 
 
 @pytest.fixture(scope="module")
@@ -91,32 +99,32 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Whole:
     folder = tmp_path_factory.mktemp("damaged")
     stream = write_stream(folder, seed=6, records=6_000 if ALL else 2_400, partitions=2)
     job = write_job(folder, stream, model="fm", shards=2, store=folder / "store")
-    train_whole(job, "snapshot")
+    train_uninterrupted(job, "snapshot")
     store = folder / "store"
     files = {
         str(path.relative_to(store)): path.read_bytes()
         for path in sorted(store.rglob("*"))
         if path.is_file() and path.stat().st_size
     }
-    specs = resolve(load_job(job)).shards
+    specs = resolve_plan(load_job(job)).shards
     location = open_location(str(store))
     digests, cursors = {}, {}
     for point in CheckpointCatalog(location).checkpoints():
         chains = CheckpointCatalog(location).read(point.at).shards
         cursors[point.at] = tuple(chain.cursor for chain in chains)
-        digests[point.at] = resumed(location, specs, point.at.epoch)[1]
+        digests[point.at] = resume_job(location, specs, point.at.epoch)[1]
     follows = {}
     for name in files:
-        at = cursor_of(name)
+        at = parse_cursor(name)
         if name.startswith("blocks/") and at is not None:
             shard = int(name.split("/")[1].removeprefix("shard-"))
-            follows[name] = read_block(location, shard, at).follows
-    pins = CheckpointCatalog(location).survey().pins
-    by_file = {snapshot_file(name): at for name, at in pins.items()}
+            follows[name] = read_block(location, shard, at).previous_cursor
+    pins = CheckpointCatalog(location).take_inventory().pins
+    by_file = {snapshot_file_name(name): at for name, at in pins.items()}
     return Whole(store, specs, files, digests, cursors, follows, by_file)
 
 
-def resumed(
+def resume_job(
     location: Location, specs: Sequence[ShardSpec], epoch: int | None = None
 ) -> tuple[Cursor, tuple[str, ...]]:
     """The checkpoint that a job goes on from, and its shards' digests.
@@ -126,7 +134,9 @@ def resumed(
     damaged_files: set[str] = set()
     while True:
         restorer = Restorer(location, CheckpointCatalog(location), print, MEMORY_BYTES)
-        manifest = restorer.choose(specs, ResumeSpec(epoch), damaged_files, generation=0).manifest
+        manifest = restorer.choose_checkpoint(
+            specs, ResumeSpec(epoch), damaged_files, generation=0
+        ).manifest
         assert manifest is not None
         try:
             shards = restorer.restore(manifest, specs)
@@ -146,7 +156,7 @@ def damaged(data: bytes, rng: np.random.Generator) -> bytes:
     return data[:at] + bytes([data[at] ^ int(rng.integers(1, 256))]) + data[at + 1 :]
 
 
-def choices(whole: Whole, seed: int, n: int) -> Iterator[tuple[str, bytes]]:
+def damage_each_kind(whole: Whole, seed: int, n: int) -> Iterator[tuple[str, bytes]]:
     """Files of every kind in turn, each damaged once."""
     rng = np.random.default_rng(seed)
     kinds = whole.kinds()
@@ -171,15 +181,15 @@ def test_corruption_is_always_detected_and_recovered_from(
     location = open_location(str(whole.folder))
     undetected: list[str] = []
     expected_by_name: dict[str, Cursor | None] = {}
-    for name, data in choices(whole, seed, DAMAGES):
+    for name, data in damage_each_kind(whole, seed, DAMAGES):
         path = whole.folder / name
         expected = expected_by_name.setdefault(name, whole.newest_without(name))
         path.write_bytes(data)
         try:
-            if name not in {problem.name for problem in verify(location).problems}:
+            if name not in {problem.name for problem in verify_store(location).problems}:
                 undetected.append(name)
             assert expected is not None
-            assert resumed(location, whole.specs) == (expected, whole.digests[expected]), name
+            assert resume_job(location, whole.specs) == (expected, whole.digests[expected]), name
         finally:
             path.write_bytes(whole.files[name])
     assert not undetected
@@ -189,8 +199,8 @@ def test_corruption_is_always_detected_and_recovered_from(
 
 def test_corrupt_store_is_writable_or_reports_why_not(whole: Whole) -> None:
     location = open_location(str(whole.folder))
-    holder = partial(LeaseHolder.of_this_process, "test")
-    for name, data in choices(whole, 8, 40):
+    holder = partial(LeaseHolder.for_this_process, "test")
+    for name, data in damage_each_kind(whole, 8, 40):
         path = whole.folder / name
         path.write_bytes(data)
         rejected = ""
@@ -212,8 +222,8 @@ def test_file_stored_under_the_wrong_name_is_detected(whole: Whole, kind: str) -
         expected = whole.newest_without(given)
         path.write_bytes(whole.files[taken])
         try:
-            assert given in {problem.name for problem in verify(location).problems}
-            assert resumed(location, whole.specs)[0] == expected
+            assert given in {problem.name for problem in verify_store(location).problems}
+            assert resume_job(location, whole.specs)[0] == expected
         finally:
             path.write_bytes(whole.files[given])
 
@@ -227,7 +237,7 @@ def test_store_recovers_from_a_missing_file(whole: Whole, kind: str) -> None:
         expected = whole.newest_without(name)
         path.unlink()
         try:
-            assert resumed(location, whole.specs)[0] == expected
+            assert resume_job(location, whole.specs)[0] == expected
         finally:
             path.write_bytes(whole.files[name])
 
@@ -239,7 +249,7 @@ def test_store_without_an_intact_checkpoint_is_reported(whole: Whole) -> None:
         (whole.folder / name).unlink()
     try:
         with pytest.raises((NoCheckpointError, CorruptFileError), match="checkpoint"):
-            resumed(location, whole.specs)
+            resume_job(location, whole.specs)
     finally:
         for name in gone:
             (whole.folder / name).write_bytes(whole.files[name])

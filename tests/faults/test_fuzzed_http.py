@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from tests.e2e.shop import FEATURES
-from tests.e2e.test_closed_loop import LOOP, looping
+from tests.e2e.test_closed_loop import LOOP, running_loop
 from tests.e2e.test_http_loop import web_of
 from tests.seeds import seed_of
 from tests.web import DEADLINE_S
@@ -52,7 +52,7 @@ ODD = [
 ]
 
 
-def with_odd_value(rng: random.Random, value):
+def with_unusual_value(rng: random.Random, value):
     """A copy with one value or key at any depth replaced."""
     if not isinstance(value, dict | list) or not value or rng.random() < 0.1:
         return rng.choice(ODD)
@@ -61,11 +61,11 @@ def with_odd_value(rng: random.Random, value):
     if isinstance(found, dict) and rng.random() < 0.15:
         found[str(rng.choice(ODD))] = found.pop(at)
     else:
-        found[at] = with_odd_value(rng, found[at])
+        found[at] = with_unusual_value(rng, found[at])
     return found
 
 
-def with_odd_bytes(rng: random.Random, data: bytes) -> bytes:
+def with_unusual_bytes(rng: random.Random, data: bytes) -> bytes:
     at, to = sorted(rng.randrange(len(data) + 1) for _ in range(2))
     byte = bytes([rng.choice([*b'\0\r\n "%/:[\\{\x80\xff', rng.randrange(256)])])
     return rng.choice(
@@ -93,7 +93,10 @@ def test_fuzzed_http_requests_cause_no_server_errors(tmp_path, caplog, record_pr
     rng, statuses, resident = random.Random(seed), Counter(), []  # noqa: S311
     serve = {**LOOP["serve"], "http": "127.0.0.1:0", "impressions": {"item": "item"}}
     sections = {"features": FEATURES, "serve": {**serve, "recommend": {"item": "item"}}}
-    with looping(tmp_path, **sections) as (run, _), closing((web := web_of(run)).connect()) as kept:
+    with (
+        running_loop(tmp_path, **sections) as (run, _),
+        closing((web := web_of(run)).connect()) as kept,
+    ):
         for number in range(REQUESTS):
             if number == REQUESTS // 3:
                 resident.append(psutil.Process().memory_info().rss)
@@ -101,11 +104,11 @@ def test_fuzzed_http_requests_cause_no_server_errors(tmp_path, caplog, record_pr
             body, kind = json.dumps(usual).encode(), rng.random()
             if kind < 0.15:
                 head = f"POST {path} HTTP/1.1\r\nHost: x\r\nTimeout-Ms: 9000\r\nContent-Length: {len(body)}\r\n\r\n"
-                body = with_odd_bytes(rng, head.encode()) + body
+                body = with_unusual_bytes(rng, head.encode()) + body
                 status = status_of_raw(web.address, body)
             else:
-                odd = json.dumps(with_odd_value(rng, usual)).encode()
-                body = with_odd_bytes(rng, body) if kind < 0.35 else odd
+                odd = json.dumps(with_unusual_value(rng, usual)).encode()
+                body = with_unusual_bytes(rng, body) if kind < 0.35 else odd
                 response = web.send(kept, path, body)
                 status = str(response.status)
                 assert status in ("200", "400", "404", "503"), (path, body[:500], response)

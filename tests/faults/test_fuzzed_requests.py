@@ -17,14 +17,14 @@ import psutil
 import pytest
 
 from tests.faults import fuzzed_ports
-from tests.faults.fuzzed_requests import FRAME, PORTS, Fuzzed, fuzzed
+from tests.faults.fuzzed_requests import FRAME, PORTS, Fuzzed, make_fuzzed_request
 from tests.processes import Forked, is_running
-from tests.ps.net.served import TOKEN, ticketed
+from tests.ps.net.served import TOKEN, ticketed_connection
 from tests.seeds import seed_of
 from trilith.base.errors import CorruptMessageError, ShardFaultError
-from trilith.base.rpc.metadata import credentials
+from trilith.base.rpc.metadata import bearer_metadata
 from trilith.ps.net.channel import Channel
-from trilith.ps.net.grpc_errors import error_of
+from trilith.ps.net.grpc_errors import deserialize_error
 from trilith.ps.net.wire import Message, MessageKind
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Caller:
 
     def _send_frame(self, frame: bytes) -> None:
         with (
-            ticketed(self._data) as connected,
+            ticketed_connection(self._data) as connected,
             closing(Channel(connected, TOKEN.encode(), None, "127.0.0.1")) as channel,
         ):
             channel.write(frame)
@@ -91,7 +91,7 @@ class Caller:
                 call(
                     iter([request.body]),
                     timeout=DEADLINE_S,
-                    metadata=credentials(TOKEN) if request.port == "data" else None,
+                    metadata=bearer_metadata(TOKEN) if request.port == "data" else None,
                     compression=grpc.Compression.Gzip if request.is_gzipped else None,
                 )
             )
@@ -112,8 +112,8 @@ def rejection_in(response: bytes) -> str:
         message = Message(response, MessageKind.REJECTION)
     except CorruptMessageError:
         return ""
-    with message.reading(3) as head:
-        error = error_of(head.text(), head.text(), head.octets())
+    with message.header_reader(3) as head:
+        error = deserialize_error(head.read_str(), head.read_str(), head.read_bytes())
     assert not isinstance(error, ShardFaultError), str(error)
     return str(error)
 
@@ -132,7 +132,7 @@ def test_fuzzed_requests_cause_no_server_errors_or_memory_growth(
 
     def send(caller: Caller, numbers: range) -> None:
         for number in numbers:
-            request = fuzzed(seed, number)
+            request = make_fuzzed_request(seed, number)
             try:
                 caller.send(request)
             except AssertionError as error:

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from tests.faults import hung
-from tests.faults.hanging import Hangs, side_by_side
+from tests.faults.hanging import Hangs, run_concurrently
 from tests.faults.joining import SPECS
 from tests.seeds import seed_of
 
@@ -34,7 +34,7 @@ def test_hangs_of_any_length_do_not_change_the_trained_model(
 ) -> None:
     seed = seed_of()
     print(f"seed {seed}")
-    runs: dict[str, Callable[[Hangs], None]] = {"answering processes": hung.respond}
+    runs: dict[str, Callable[[Hangs], None]] = {"answering processes": hung.check_serving}
 
     def add(name: str, run: Callable[..., None], *args: object) -> None:
         folder = tmp_path / name.replace(" ", "-")
@@ -47,7 +47,7 @@ def test_hangs_of_any_length_do_not_change_the_trained_model(
         if ALL:
             add(f"training counting {number}", hung.train, "counting")
             add(f"closed loop {number}", hung.learn_from_visitors)
-            add(f"history then live {number}", hung.switch)
+            add(f"history then live {number}", hung.check_history_switch)
     for policy in SPECS if ALL else ["wait"]:
         add(f"joiner {policy}", hung.join, policy)
     seeds = np.random.SeedSequence(seed).spawn(len(runs))
@@ -56,7 +56,7 @@ def test_hangs_of_any_length_do_not_change_the_trained_model(
         for name, own in zip(runs, seeds, strict=True)
     }
     try:
-        side_by_side({name: partial(run, hangs[name]) for name, run in runs.items()})
+        run_concurrently({name: partial(run, hangs[name]) for name, run in runs.items()})
     finally:
         for name, hang in hangs.items():
             print(f"{name}: {len(hang.done)} hangs, {', '.join(f'{s:.0f}' for s in hang.done)} s")

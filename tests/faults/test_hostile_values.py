@@ -17,13 +17,13 @@ import pytest
 from trilith.ingest.stream.events import EventChunk, reject_rows
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
-from trilith.model.columns.arrow import Lists
-from trilith.model.columns.values import unified
+from trilith.model.columns.arrow import ListColumn
+from trilith.model.columns.values import unify_types
 from trilith.model.features import Bucketised, Categorical, FeatureSpec, MultiValued, Numeric
 from trilith.model.features.rows import InputRows
 from trilith.model.labeling.labels import LabelSpec
 from trilith.ps.stream import Span
-from trilith.worker.metrics.groups import encode
+from trilith.worker.metrics.groups import encode_group_keys
 
 if TYPE_CHECKING:
     from trilith.model.columns.arrow import Column
@@ -126,7 +126,7 @@ def columns(rng: random.Random) -> list[Column]:
         pa.array([rng.random() < 0.5 for _ in texts]),
         pa.array([rng.randbytes(16) for _ in texts], pa.uuid()),
         pa.array([rng.randbytes(4) for _ in texts], pa.binary(4)),
-        Lists(ends, inner).column,
+        ListColumn(ends, inner).column,
         pa.StructArray.from_arrays([raw], ["a"]),
         pa.nulls(ROWS),
     ]
@@ -136,7 +136,7 @@ def columns(rng: random.Random) -> list[Column]:
 def test_no_value_raises_and_each_row_is_used_or_rejected(part: int) -> None:
     rng = random.Random(part)  # noqa: S311  the number in the test's name is its seed
     all_kinds = columns(rng)
-    all_kinds += unified(rng.sample(all_kinds, 3))
+    all_kinds += unify_types(rng.sample(all_kinds, 3))
     offsets = np.arange(ROWS)
     for column in all_kinds:
         batch = pa.record_batch({"x": column})
@@ -154,6 +154,6 @@ def test_no_value_raises_and_each_row_is_used_or_rejected(part: int) -> None:
             chunk = EventChunk(Span("p", 0, ROWS), offsets, batch)
             left = reject_rows(chunk, {bad.row: bad.reason for bad in made.bad_rows})
             assert all(rejected.record.encode() for rejected in left.rejected)
-        names, codes = encode(column)
+        names, codes = encode_group_keys(column)
         assert len(codes) == ROWS
         assert codes.max() < len(names)

@@ -44,7 +44,7 @@ def test_every_impression_is_trained_on_once_with_its_label(
     with ClosedLoop(tmp_path, per_s=200.0, counts=counts) as loop:
         for _ in range(KILLS):
             time.sleep(rng.uniform(0.5, 4.0))
-            loop.begin_again()
+            loop.restart_until_serving()
         time.sleep(PEACE_S)
         examples = loop.finish()
     if counts:
@@ -66,7 +66,7 @@ def test_the_number_of_workers_may_change_at_each_kill(tmp_path: Path) -> None:
             job = json.loads(loop.job.read_text())
             job["train"] = {**job.get("train", {}), "workers": workers, "active_workers": "all"}
             loop.job.write_text(json.dumps(job))
-            loop.begin_again()
+            loop.restart_until_serving()
         time.sleep(2.0)
         examples = loop.finish()
     assert sorted(path.name for path in (tmp_path / "events" / "examples").glob("?")) == [*"123"]

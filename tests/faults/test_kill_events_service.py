@@ -39,7 +39,7 @@ def test_every_acknowledged_record_is_stored_once_and_in_order(
             if kill % 10 == 0:
                 appending.kill()
                 left_behind.append(appending.stored())
-            appending.begin_again()
+            appending.restart()
         found = appending.finish()
     record_property("kills", KILLS)
     record_property("records_appended", len(found))

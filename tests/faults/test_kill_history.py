@@ -11,7 +11,7 @@ import pytest
 
 from tests.faults import history
 from tests.faults.history import write_staged_job
-from tests.faults.killing import begin, read_outcome, train_and_crash, train_whole
+from tests.faults.killing import read_outcome, run_trainee, train_and_crash, train_uninterrupted
 from tests.faults.marks import Mark, marks_in
 from tests.faults.trainee import equal_counts
 
@@ -36,7 +36,7 @@ SOME_MARKS = [mark for mark in MARKS if mark.number in (3, 5)]
 def test_a_crash_before_any_step_of_the_switch_loses_nothing(tmp_path: Path, mark: Mark) -> None:
     job = write_staged_job(tmp_path, seed=mark.number, records=1_200)
     assert train_and_crash(job.file, mark, 1), "the run did not come to this step"
-    assert equal_counts(train_whole(job.file)["counts"], job.counts)
+    assert equal_counts(train_uninterrupted(job.file)["counts"], job.counts)
 
 
 @pytest.mark.timeout(900)
@@ -55,13 +55,15 @@ def test_kills_around_the_switch_leave_every_count_exact(
         outcome_file = job.file.with_suffix(".outcome")
         for _ in range(MOST_KILLS):
             after_s = rng.uniform(0, LONGEST_S)
-            exit_code = begin(history.train_and_die, job.file, outcome_file, job.until_s, after_s)
+            exit_code = run_trainee(
+                history.train_and_die, job.file, outcome_file, job.until_s, after_s
+            )
             if exit_code != -signal.SIGKILL:
                 assert exit_code == 0, f"the run ended with {exit_code}"
                 outcome = read_outcome(outcome_file)
                 break
             kills += 1
         else:
-            outcome = train_whole(job.file)
+            outcome = train_uninterrupted(job.file)
         assert equal_counts(outcome["counts"], job.counts), f"job {jobs}, after {kills} kills"
     record_property("kills_around_the_switch_to_live", kills)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.faults.joined import Flow, begin, expected_of, joined_to_the_end
+from tests.faults.joined import Flow, expected_of, join_to_end, start_joiner
 from tests.faults.joining import SPECS
 from tests.faults.killing import DEADLINE_S, kill
 from tests.faults.marks import Mark, marks_in
@@ -36,14 +36,14 @@ def test_a_killed_joiner_writes_each_example_once_with_its_labels(
     flow = Flow(tmp_path, seed, 2 * KILLS, IMPRESSIONS)
     for _ in range(KILLS):
         flow.grow()
-        process = begin(tmp_path, policy, follow=True)
+        process = start_joiner(tmp_path, policy, follow=True)
         process.join(rng.uniform(0.0, LONGEST_LIFE_S))
         flow.grow()
         process.join(rng.uniform(0.0, LONGEST_LIFE_S))
         assert kill(process) == -signal.SIGKILL
     record_property("joiners_killed", KILLS)
     flow.end()
-    assert joined_to_the_end(tmp_path, policy) == expected_of(policy, flow)
+    assert join_to_end(tmp_path, policy) == expected_of(policy, flow)
 
 
 @pytest.mark.system
@@ -55,11 +55,11 @@ def test_joiner_resumes_after_a_crash_before_any_step(
 ) -> None:
     flow = Flow(tmp_path, 1, 1, IMPRESSIONS)
     flow.end()
-    process = begin(tmp_path, "wait", follow=False, crash_at=(mark, occurrence))
+    process = start_joiner(tmp_path, "wait", follow=False, crash_at=(mark, occurrence))
     process.join(DEADLINE_S)
     assert process.exitcode == -signal.SIGKILL, "the run did not come to this step"
     record_property("joiners_killed", 1)
-    assert joined_to_the_end(tmp_path, "wait") == expected_of("wait", flow)
+    assert join_to_end(tmp_path, "wait") == expected_of("wait", flow)
 
 
 def test_joiner_protocol_has_crash_points() -> None:

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.e2e.tiers import WEEKLY, learn_base, over_base, write_weekly
+from tests.e2e.tiers import WEEKLY, plan_on_base_model, train_base_model, write_weekly
 from tests.faults import tiers
-from tests.faults.killing import begin, read_outcome
+from tests.faults.killing import read_outcome, run_trainee
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.model.stages.tiers import BASE
@@ -20,7 +20,7 @@ from trilith.model.stages.tiers import BASE
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.job.opening.base_models import StoredBase, StoredBases
+    from trilith.job.opening.base_models import StoredBaseModel, StoredBases
     from trilith.job.plan import Plan
 
 ALL = "TRILITH_FAULTS" in os.environ
@@ -40,10 +40,10 @@ class SecondAfter:
     def __init__(self, bases: StoredBases, numbers: tuple[int, int], batches: int) -> None:
         self._bases, self._numbers, self._left = bases, numbers, batches
 
-    def base(self, number: int) -> StoredBase:
-        return self._bases.base(number or self._numbers[self._left <= 0])
+    def get_base_model(self, number: int) -> StoredBaseModel:
+        return self._bases.get_base_model(number or self._numbers[self._left <= 0])
 
-    def newest(self) -> int:
+    def newest_number(self) -> int:
         self._left -= 1
         return self._numbers[self._left < 0]
 
@@ -68,11 +68,11 @@ def test_kills_during_a_base_model_switch_give_a_consistent_model(tmp_path: Path
     print(f"seed {seed}")
     rng = np.random.default_rng(seed)
     write_weekly(tmp_path)
-    first = learn_base(tmp_path, 512)
+    first = train_base_model(tmp_path, 512)
     # Here there is no second one.
     copytree(tmp_path / "weekly", tmp_path / "before")
-    numbers = first, learn_base(tmp_path, 1_024)
-    plan = over_base(tmp_path, **SETTINGS)
+    numbers = first, train_base_model(tmp_path, 1_024)
+    plan = plan_on_base_model(tmp_path, **SETTINGS)
     possible = [digest_of(plan, numbers, at) for at in range(BATCHES + 1)]
     assert len({*possible}) == BATCHES + 1
     job, outcome = tmp_path / "live.yaml", tmp_path / "outcome"
@@ -82,11 +82,11 @@ def test_kills_during_a_base_model_switch_give_a_consistent_model(tmp_path: Path
         store = {"url": f"live-{jobs}"}
         for life in range(MOST_KILLS):
             base = {"job": WEEKLY, "store": "weekly" if life else "before"}
-            over_base(tmp_path, **SETTINGS, store=store, base=base)
+            plan_on_base_model(tmp_path, **SETTINGS, store=store, base=base)
             after = int(rng.integers(1, BATCHES - 1)) if life else BATCHES // 3
-            if begin(tiers.train_and_die, job, outcome, after, rng.uniform(0, 0.01)) == 0:
+            if run_trainee(tiers.train_and_die, job, outcome, after, rng.uniform(0, 0.01)) == 0:
                 break
             kills += 1
         else:
-            assert begin(tiers.train_and_die, job, outcome, 0, 0.0) == 0
+            assert run_trainee(tiers.train_and_die, job, outcome, 0, 0.0) == 0
         assert read_outcome(outcome)["digest"] in possible, f"job {jobs}, after {kills} kills"

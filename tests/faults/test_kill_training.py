@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 
 from tests.faults.jobs import COUNTING, ITEM_SLOT, USER_SLOT, write_job, write_stream
-from tests.faults.killing import train_and_kill, train_whole
+from tests.faults.killing import train_and_kill, train_uninterrupted
 from tests.faults.trainee import equal_counts
-from tests.more import more
+from tests.more import extra_cases
 from tests.seeds import seed_of
 from tests.worker.replay import Example, Replay
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,7 +36,7 @@ LONGEST_LIFE_S = 1.0 if ALL else 0.4
 @pytest.mark.parametrize("run", RUNS)
 @pytest.mark.parametrize(
     ("model", "shards"),
-    [*product(["counting", "fm"], [1, 4]), ("recommender", 2), *more([("torch", 2)])],
+    [*product(["counting", "fm"], [1, 4]), ("recommender", 2), *extra_cases([("torch", 2)])],
 )
 def test_killed_run_matches_an_uninterrupted_run(
     tmp_path: Path,
@@ -50,7 +50,7 @@ def test_killed_run_matches_an_uninterrupted_run(
     rng = np.random.default_rng(seed)
     records = RECORDS // 3 if model == "recommender" else RECORDS
     stream = write_stream(tmp_path, seed, records, partitions=2)
-    whole = train_whole(write_job(tmp_path, stream, model=model, shards=shards, store=None))
+    whole = train_uninterrupted(write_job(tmp_path, stream, model=model, shards=shards, store=None))
     job = write_job(tmp_path, stream, model=model, shards=shards, store=tmp_path / "store")
     ended = train_and_kill(job, rng, longest_life_s=LONGEST_LIFE_S, most_kills=KILLS)
     print(f"{model}, {shards} shard(s): {ended.kills} kills")
@@ -69,7 +69,7 @@ def test_each_example_is_applied_once_after_kills_at_the_memory_limit(tmp_path: 
     stream = write_stream(tmp_path, 5, RECORDS, partitions=2)
     expected = stream.counts()
     keys = {"model": "counting", "shards": 2, "memory": len(expected) * 32 // 6}
-    whole = train_whole(write_job(tmp_path, stream, store=None, **keys))
+    whole = train_uninterrupted(write_job(tmp_path, stream, store=None, **keys))
     job = write_job(tmp_path, stream, store=tmp_path / "store", **keys)
     rng = np.random.default_rng(5)
     ended = train_and_kill(job, rng, longest_life_s=LONGEST_LIFE_S, most_kills=KILLS)
@@ -99,7 +99,7 @@ def test_deduplication_state_survives_every_kill(tmp_path: Path) -> None:
         job = json.loads(files[-1].read_text())
         job["source"]["unique"] = {"column": "event", "within": "100s"}
         files[-1].write_text(json.dumps(job))
-    whole = train_whole(files[0])
+    whole = train_uninterrupted(files[0])
     assert whole["examples"] == RECORDS < delivered
     ended = train_and_kill(
         files[1], np.random.default_rng(3), longest_life_s=LONGEST_LIFE_S, most_kills=KILLS
@@ -126,7 +126,7 @@ def test_every_event_is_counted_once_whichever_process_is_killed(
         job, np.random.default_rng(seed), longest_life_s=LONGEST_LIFE_S, most_kills=KILLS
     )
     record_property("kills_while_counting", ended.kills)
-    statistics = resolve(load_job(job)).examples.features.statistics
+    statistics = resolve_plan(load_job(job)).examples.features.statistics
     assert statistics is not None
     replay = Replay(statistics, {"user": USER_SLOT, "item": ITEM_SLOT})
     records = [

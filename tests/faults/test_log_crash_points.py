@@ -10,7 +10,7 @@ import pytest
 
 from tests.faults.marks import Mark, die_before, marks_in
 from tests.ingest.log.logs import numbered, read, writer
-from trilith.ingest.log.segment import segments
+from trilith.ingest.log.segment import list_segments
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,21 +49,21 @@ def test_crash_before_any_step_loses_and_duplicates_nothing(
     if exists:
         with writer(folder) as log:
             log.append(numbered(0), "one", 1)
-        with segments(folder)[0].path.open("ab") as torn:
+        with list_segments(folder)[0].path.open("ab") as torn:
             torn.write(b"TLog and no more")
     elif mark in CUTTING:
         pytest.skip("a new log has no end to cut off")
-    _live(folder, acknowledged, mark)
+    _run_appender(folder, acknowledged, mark)
     record_property("crashes_between_steps", 1)
     done = [int(line) for line in acknowledged.read_text().split()]
-    seen = read(folder) if segments(folder) else []
+    seen = read(folder) if list_segments(folder) else []
     assert seen == list(range(len(seen)))
     assert len(seen) >= len(done) + exists
-    _live(folder, acknowledged, None)
+    _run_appender(folder, acknowledged, None)
     assert read(folder) == list(range(APPENDS))
 
 
-def _live(folder: Path, acknowledged: Path, crash_at: Mark | None) -> None:
+def _run_appender(folder: Path, acknowledged: Path, crash_at: Mark | None) -> None:
     process = _processes.Process(
         target=append_numbers, args=(folder, acknowledged, crash_at), daemon=True
     )

@@ -25,7 +25,7 @@ from tests.ports import free_port
 from tests.web import DEADLINE_S, Web
 from trilith import Client
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.serving import predict_pb2_grpc as pb_grpc
 from trilith.serving.requests import named_request
 
@@ -99,7 +99,7 @@ class Callers:
     def _by_grpc(self, stack: ExitStack):
         options = [("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
         channel = stack.enter_context(grpc.insecure_channel(self._ports["grpc"], options))
-        predict, post = pb_grpc.PredictStub(channel).Predict, self._poster(stack)
+        predict, post = pb_grpc.PredictStub(channel).Predict, self._make_post(stack)
 
         def visit(request_id: str) -> int:
             request = named_request(CONTEXT, SHOWN)
@@ -115,7 +115,7 @@ class Callers:
         return visit
 
     def _by_http(self, stack: ExitStack):
-        post = self._poster(stack)
+        post = self._make_post(stack)
 
         def visit(request_id: str) -> int:
             requested = {"context": CONTEXT, "candidates": SHOWN, "request_id": request_id}
@@ -125,7 +125,7 @@ class Callers:
 
         return visit
 
-    def _poster(self, stack: ExitStack):
+    def _make_post(self, stack: ExitStack):
         web = Web(f"http://{self._ports['http']}")
         connection = stack.enter_context(closing(web.connect()))
 
@@ -184,7 +184,7 @@ def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, start, record
         assert Counter(record["request_id"] for record in records_of(events / stream)) == once, (
             stream
         )
-    weights = counts(tmp_path, resolve(load_job(job)), newest(tmp_path))
+    weights = counts(tmp_path, resolve_plan(load_job(job)), newest(tmp_path))
     assert [times for fid, times in weights.items() if fid >> 48 == ITEM_SLOT] == [len(once)]
     standstill_s = max(b - a for a, b in pairwise(callers.learned_s) if a >= began_s)
     print(f"{len(once):,} requests, {per_s:.0f}/s, retries {dict(callers.retries)}")

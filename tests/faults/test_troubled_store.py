@@ -58,37 +58,37 @@ def test_store_faults_stop_neither_training_nor_serving(
             )
         if not ALL:  # a partition that is new is learned from once the store has noted whose it is
             for loop in loops:
-                _wait_going_on(loop)
+                _wait_for_progress(loop)
         for mood, is_killed in ORDER:
             threading.Event().wait(rng.uniform(0.0, 2.0))
             print(f"{mood}{', and the jobs die' if is_killed else ''}")
-            store.be(mood)
+            store.set_mode(mood)
             if is_killed:
                 for loop in loops:
-                    loop.kill_and_begin()
+                    loop.kill_and_restart()
             else:
                 for loop in loops:
-                    _wait_going_on(loop)
+                    _wait_for_progress(loop)
             failed = [loop.site.errors.total() for loop in loops]
             threading.Event().wait(LONGEST_S ** rng.uniform())
             if not is_killed:
                 assert [loop.site.errors.total() for loop in loops] == failed
-            store.be("well")
+            store.set_mode("well")
             for loop in loops:
-                _wait_saved(loop)
+                _wait_for_checkpoint(loop)
         for loop in loops:
             loop.finish()
     record_property("troubles_of_a_store", len(ORDER))
 
 
-def _wait_going_on(loop: ClosedLoop) -> None:
+def _wait_for_progress(loop: ClosedLoop) -> None:
     """Until it has learned and answered more than was on its way."""
     learned, responded = loop.examples(), len(loop.site.answers)
     until(lambda: loop.examples() > learned + 50, "learning goes on")
     until(lambda: len(loop.site.answers) > responded + 5, "serving goes on")
 
 
-def _wait_saved(loop: ClosedLoop) -> None:
+def _wait_for_checkpoint(loop: ClosedLoop) -> None:
     """Until there is a checkpoint that was begun after now."""
 
     def saved() -> int:

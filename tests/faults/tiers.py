@@ -11,7 +11,7 @@ from pathlib import Path
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 # Between two batches, so that checkpoints lie among them.
 _PAUSE_S = 0.004
@@ -19,7 +19,7 @@ _PAUSE_S = 0.004
 
 def train_and_die(job_file: str, outcome_file: str, die_after: int, delay_s: float) -> None:
     """Train, and be killed so long after that batch, unless the end comes before."""
-    plan, batches = resolve(load_job(Path(job_file))), 0
+    plan, batches = resolve_plan(load_job(Path(job_file))), 0
     pause = threading.Event()
 
     def on_batch(*_: object) -> None:

@@ -21,12 +21,12 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.engine import checkpoint_store
 from trilith.ingest.errors import SourceError
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.model.features.statistics import Statistics
 from trilith.model.recommender.tables import ITEMS
 from trilith.ps.store.maintenance import MaintenancePolicy
-from trilith.ps.stream import title_of
+from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import Checkpoint
@@ -59,7 +59,7 @@ def train(
     """
     if crash_at is not None:
         die_before(*crash_at)
-    plan = resolve(load_job(Path(job_file)))
+    plan = resolve_plan(load_job(Path(job_file)))
     prune_often = partial(MaintenancePolicy, prune_checkpoints=PRUNE_EVERY)
     checkpoint_store.MaintenancePolicy = prune_often  # type: ignore[assignment,misc]
     learning, operated = threading.Event(), threading.Event()
@@ -84,7 +84,7 @@ def train(
     Path(outcome_file).write_text(json.dumps(outcome))
 
 
-def train_what_there_is(job_file: str, outcome_file: str) -> None:
+def train_available_data(job_file: str, outcome_file: str) -> None:
     """Train; where the source cannot be read to its end, the outcome is why, and the process ends with 3."""
     try:
         train(job_file, outcome_file)
@@ -99,7 +99,7 @@ def outcome_of(run: LocalRun) -> dict[str, Any]:
     counts: dict[str, float] = {}
     tables = {spec.name: spec for spec in run.coordinator.job.layout.specs[0].tables}
     for name, spec in tables.items():
-        for rows in [] if spec.is_state else rows_of(run, name):
+        for rows in [] if spec.is_state_table else rows_of(run, name):
             for fid, weight in zip(rows.fids.tolist(), rows.weights[:, 0].tolist(), strict=True):
                 counts[str(fid)] = counts.get(str(fid), 0.0) + weight
     return {
@@ -124,7 +124,7 @@ def outcome_of(run: LocalRun) -> dict[str, Any]:
         "groups": {
             f"{column} {value}": summary.to_dict()
             for column in run.metrics.spec.group_by
-            for value, summary in run.metrics.groups(column).items()
+            for value, summary in run.metrics.metrics_by_group(column).items()
         },
     }
 
@@ -145,9 +145,9 @@ def _wait_for_request(
         return
     workers = run.fleet.worker_loops
     for _ in range(LONGEST_WAIT):
-        if operated.wait(0.001) or [worker.desired for worker in workers] != heeded:
+        if operated.wait(0.001) or [worker.desired_state for worker in workers] != heeded:
             break
-    heeded[:] = [worker.desired for worker in workers]
+    heeded[:] = [worker.desired_state for worker in workers]
 
 
 def _operate(
@@ -156,17 +156,17 @@ def _operate(
     """Have an operator do something in the middle of the run, from a thread of his own."""
     learning.wait()
     try:
-        _do(run, operation)
+        _run_operation(run, operation)
     finally:
         operated.set()
 
 
-def _do(run: LocalRun, operation: str) -> None:
+def _run_operation(run: LocalRun, operation: str) -> None:
     points: list[Checkpoint] = []
     while len(points) < POINTS_BEFORE_OPERATING:
         points.append(run.target.create_snapshot(f"on-the-way-{len(points)}"))
     if operation == "rollback":
-        positions = {title_of(name): at for name, at in points[0].positions.items()}
+        positions = {display_name(name): at for name, at in points[0].positions.items()}
         begin = positions.get(PARTITION, 0)
         skips: Skips = {PARTITION: ((begin, begin + SKIPPED),)}
         run.target.rollback(points[0].epoch, skips, dry_run=False)

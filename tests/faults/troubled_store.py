@@ -47,7 +47,7 @@ class TroubledStore:
             patch = stack.enter_context(pytest.MonkeyPatch.context())
             for key, value in self.environment.items():
                 patch.setenv(key, value)
-            stack.callback(self.be, "broken")  # whoever waits is let go
+            stack.callback(self.set_mode, "broken")  # whoever waits is let go
             threading.Thread(target=self._listen, daemon=True).start()
             fsspec.filesystem("s3", skip_instance_cache=True).mkdir(BUCKET)
             self._resources = stack.pop_all()
@@ -56,7 +56,7 @@ class TroubledStore:
     def __exit__(self, *_: object) -> None:
         self._resources.close()
 
-    def be(self, mood: Mood) -> None:
+    def set_mode(self, mood: Mood) -> None:
         """Change the mood, for connections that are there as well."""
         with self._changed:
             self._mood = mood
@@ -73,7 +73,7 @@ class TroubledStore:
             answers = threading.Thread(target=_forward, args=(server, client), daemon=True)
             answers.start()
             while data := client.recv(_BYTES):
-                if not self._let_through():
+                if not self._wait_to_forward():
                     break
                 server.sendall(data)
             for connection in (client, server):
@@ -81,7 +81,7 @@ class TroubledStore:
                     connection.shutdown(socket.SHUT_RDWR)
             answers.join()
 
-    def _let_through(self) -> bool:
+    def _wait_to_forward(self) -> bool:
         """Wait as the mood is; whether the connection goes on."""
         with self._changed:
             if self._mood == "slow":

@@ -17,14 +17,14 @@ import pytest
 from tests.conditions import until
 from tests.e2e.jobs import write_job
 from tests.e2e.processes import ROOT, start
-from tests.e2e.shop import FEATURES, USER, described, shop_job, train
+from tests.e2e.shop import FEATURES, USER, item_attributes, shop_job, train
 from tests.e2e.test_closed_loop import LOOP
-from tests.more import more
+from tests.more import extra_cases
 from tests.web import DEADLINE_S, Web
 from trilith import Client
 from trilith.base.jit.decorators import CALLS
 from trilith.base.jit.signatures import all_kernels, signatures_of
-from trilith.job.ahead.standalone_plan import standalone_plan_of
+from trilith.job.ahead.standalone_plan import load_standalone_plan
 from trilith.job.errors import JobFileError
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
@@ -47,7 +47,7 @@ SHOP = {
     },
     "store": {"url": "store"},
 }
-ITEMS = [described(item) for item in range(4)]
+ITEMS = [item_attributes(item) for item in range(4)]
 # Start a new interpreter instead of forking, because TRILITH_KERNELS is read when kernels are imported.
 TRILITH = [sys.executable, "-m", "trilith"]
 
@@ -95,7 +95,7 @@ def show_and_click(web: Web, client: Client) -> list[str]:
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("kind", "is_image"),
-    [("fm", False), *more([("logistic", False), ("dcn", False), ("deepfm", True)])],
+    [("fm", False), *extra_cases([("logistic", False), ("dcn", False), ("deepfm", True)])],
 )
 def test_a_job_with_precompiled_kernels_compiles_nothing(
     tmp_path: Path, kind: str, is_image: bool
@@ -128,11 +128,11 @@ def test_a_job_with_precompiled_kernels_compiles_nothing(
 
 @pytest.mark.system
 def test_kernels_are_compiled_for_all_calls_that_a_process_has_made(tmp_path: Path) -> None:
-    """This covers training and all earlier tests of this process. Declare a missing call with `called_with`."""
+    """This covers training and all earlier tests of this process. Declare a missing call with `with_signature`."""
     train(shop_job(tmp_path, features=[USER], model={"kind": "logistic"}))
     kernels = all_kernels()
     assert CALLS.keys() <= {*kernels.values()}
-    assert kernels["model.kernels.fids.fids_of_words"].signatures
+    assert kernels["model.kernels.fids.integers_to_fids"].signatures
     for name, kernel in kernels.items():
         assert {*kernel.signatures} <= {*signatures_of(name)}, name
 
@@ -152,18 +152,18 @@ def test_a_plan_needs_no_data_store_broker_or_secret(tmp_path: Path) -> None:
             "tls": {"cert": "no.crt", "key": "no.key"},
         },
     )
-    assert standalone_plan_of(job).shards[0].tables[0].width > 1
+    assert load_standalone_plan(job).shards[0].tables[0].width > 1
     assert list(tmp_path.iterdir()) == [job]
 
 
 def test_a_job_with_a_base_model_gets_all_kernels(tmp_path: Path) -> None:
-    assert standalone_plan_of(write_job(tmp_path, base={"job": "not-there.yaml"})) is None
+    assert load_standalone_plan(write_job(tmp_path, base={"job": "not-there.yaml"})) is None
 
 
 def test_a_variable_that_affects_the_model_must_be_set(tmp_path: Path) -> None:
     features = [{"name": "user", "kind": "${NO_KIND}"}]
     with pytest.raises(JobFileError, match="environment variable is not set; set the variable"):
-        standalone_plan_of(write_job(tmp_path, features=features))
+        load_standalone_plan(write_job(tmp_path, features=features))
 
 
 @pytest.mark.system

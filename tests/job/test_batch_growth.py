@@ -11,20 +11,21 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.opening.stream import _batch_sizes
-from trilith.job.planner import resolve
-from trilith.job.recipe.training_mode import batch_sizes
+from trilith.job.planner import resolve_plan
+from trilith.job.recipe.training_mode import batch_size_schedule
 
 USER = {"name": "user", "kind": "categorical", "column": "user_id"}
 SLATES = {"metrics": {"impression": "user_id"}}
 
 
 def plan_of(spread=None, **changes):
-    return resolve(parse_job(job_text(**{"train": None, **changes})), spread=spread)
+    return resolve_plan(parse_job(job_text(**{"train": None, **changes})), spread=spread)
 
 
 def sizes_of(plan, shards=1):
     return [
-        batch_sizes(plan.train, shards)(place) for place in (0, 65_535, 65_536, 131_072, 1 << 30)
+        batch_size_schedule(plan.train, shards)(place)
+        for place in (0, 65_535, 65_536, 131_072, 1 << 30)
     ]
 
 

@@ -13,17 +13,17 @@ from typer.testing import CliRunner
 import trilith
 from trilith.base.errors import SpecError
 from trilith.cli.app import app
-from trilith.cluster.admin.offline.onnx_export import onnx_files
+from trilith.cluster.admin.offline.onnx_export import build_onnx_files
 from trilith.ingest.errors import SourceSpecError
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.planner import configure, resolve
-from trilith.job.schema.compatibility import require, setting_warnings
+from trilith.job.planner import configure, resolve_plan
+from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.compatibility_table import IGNORED, LIMITED, REJECTED
 from trilith.ps.store.serving_record import ModelSource
 from trilith.tools.backtest.run import backtest_plan
-from trilith.tools.compare.configurations import JobVariant, settings_of
+from trilith.tools.compare.configurations import JobVariant, trial_configs
 
 FILE = Path("job.yaml")
 ROWS = [
@@ -202,7 +202,9 @@ def read_delta_table(keys):
     import pyarrow as pa
 
     deltalake.write_deltalake("lake", pa.Table.from_pylist(ROWS))
-    resolve(parse_job(json.dumps(merged(keys, {"source": {"format": "parquet", "path": "lake"}}))))
+    resolve_plan(
+        parse_job(json.dumps(merged(keys, {"source": {"format": "parquet", "path": "lake"}})))
+    )
 
 
 ENTRY_POINTS = {
@@ -210,12 +212,14 @@ ENTRY_POINTS = {
     "--predictions": lambda _: command("train", "--predictions", "out.csv"),
     "explain": lambda _: command("explain", "--slot", "item"),
     "--parts": lambda _: command("serve", "--frozen", "--part", "1/2"),
-    "ONNX export": lambda _: onnx_files(FILE, None, None),
-    "compare or tune": lambda _: settings_of(
+    "ONNX export": lambda _: build_onnx_files(FILE, None, None),
+    "compare or tune": lambda _: trial_configs(
         [JobVariant(FILE, "")], max_examples=None, keep_going=False
     ),
     "backtest": lambda _: backtest_plan(FILE)[1],
-    "--cluster": lambda _: resolve(load_job(FILE), spread=ProcessCounts(), store="store").warnings,
+    "--cluster": lambda _: (
+        resolve_plan(load_job(FILE), spread=ProcessCounts(), store="store").warnings
+    ),
     "Delta or Iceberg table": read_delta_table,
     "DataFrame": lambda keys: model(keys).fit(ROWS),
     "short DataFrame": lambda keys: model(keys).fit(ROWS),
@@ -253,7 +257,7 @@ def run(terms):
     for use, entry_point in ENTRY_POINTS.items():
         if use in terms:
             return entry_point(keys)
-    return (resolve if "followed source" in terms else configure)(load_job(FILE)).warnings
+    return (resolve_plan if "followed source" in terms else configure)(load_job(FILE)).warnings
 
 
 @pytest.fixture(autouse=True)
@@ -323,7 +327,7 @@ def test_pairs_without_a_rule_resolve():
     for pair in itertools.combinations(PAIRED, 2):
         try:
             job = parse_job(json.dumps(keys_with(*pair)))
-            require(job.document)
+            require_compatible(job.document)
         except JobFileError:
             continue
         configure(job)

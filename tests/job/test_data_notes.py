@@ -16,7 +16,7 @@ from trilith.cli.app import app
 from trilith.job import load_job
 from trilith.job.data_notes import ids
 from trilith.job.data_notes.preview import DataPreview, first_records
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -99,9 +99,9 @@ def id_notes(folder: Path, users: list[Any], **changes: Any) -> str:
         "features": [{"name": "user", "kind": "categorical"}],
     }
     job = load_job(write_job(folder, **settings | changes))
-    plan = resolve(job)
+    plan = resolve_plan(job)
     return "\n".join(
-        ids.check(DataPreview(job, plan.examples, [*first_records(plan.source)], plan.source))
+        ids.check_ids(DataPreview(job, plan.examples, [*first_records(plan.source)], plan.source))
     )
 
 

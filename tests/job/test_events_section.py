@@ -13,8 +13,8 @@ from trilith.ingest.errors import EventsStartError
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.opening.events import open_events
-from trilith.job.planner import resolve
+from trilith.job.opening.events import create_events_server
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
 TOKEN = "a-token-of-the-test"  # noqa: S105
 
 
-def planned(folder: Path, section: Any) -> EventsServiceSection | None:
-    return resolve(parse_job(job_text(events=section), file="job.yaml", folder=folder)).events
+def resolve_events_section(folder: Path, section: Any) -> EventsServiceSection | None:
+    return resolve_plan(parse_job(job_text(events=section), file="job.yaml", folder=folder)).events
 
 
 @pytest.mark.system
 def test_job_starts_the_configured_events_service(tmp_path: Path) -> None:
-    assert planned(tmp_path, None) is None
+    assert resolve_events_section(tmp_path, None) is None
     (tmp_path / "token").write_text(TOKEN, encoding="utf-8")
     section = {"listen": "127.0.0.1:0", "tokens": [{"file": "token"}], "keep": {"age": "1h"}}
-    plan = planned(tmp_path, section)
+    plan = resolve_events_section(tmp_path, section)
     assert plan is not None
     assert (plan.folder, plan.keep.age_s) == (tmp_path / "events", 3_600)
     with (
-        open_events(plan, SystemClock()) as server,
+        create_events_server(plan, SystemClock()) as server,
         EventsClient(server.address, token=TOKEN) as client,
     ):
         client.append("clicks", {"n": 1})
@@ -56,19 +56,19 @@ def test_invalid_setting_is_rejected_with_its_key(
     tmp_path: Path, section: dict[str, object], message: str
 ) -> None:
     with pytest.raises(JobFileError, match=message):
-        planned(tmp_path, section)
+        resolve_events_section(tmp_path, section)
 
 
 @pytest.mark.system
 def test_a_missing_certificate_or_token_file_is_reported(tmp_path: Path) -> None:
-    plan = planned(tmp_path, {"tls": {"cert": "a.crt", "key": "a.key"}})
+    plan = resolve_events_section(tmp_path, {"tls": {"cert": "a.crt", "key": "a.key"}})
     assert plan is not None
     with pytest.raises(EventsStartError, match=r"cannot read \S*a\.crt"):
-        open_events(plan, SystemClock()).start()
-    plan = planned(tmp_path, {"tokens": [{"file": "shop.token"}]})
+        create_events_server(plan, SystemClock()).start()
+    plan = resolve_events_section(tmp_path, {"tokens": [{"file": "shop.token"}]})
     assert plan is not None
     with pytest.raises(
         EventsStartError,
         match=r"cannot read the token file \S*shop\.token .*the job's events section",
     ):
-        open_events(plan, SystemClock())
+        create_events_server(plan, SystemClock())

@@ -7,7 +7,7 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.facts import table_facts
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 ROWS = 20_000
 
@@ -28,7 +28,7 @@ def test_memory_estimate_is_accurate_to_one_byte_per_row(tmp_path, sections):
         label={"column": "click"},
         **sections,
     )
-    plan = resolve(load_job(job))
+    plan = resolve_plan(load_job(job))
     [estimate] = table_facts(plan)
     with LocalRun(plan, clock=ManualClock(), serve=False) as run:
         progress = run.run()

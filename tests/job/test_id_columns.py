@@ -9,7 +9,7 @@ from trilith.base.clock import ManualClock
 from trilith.ingest.sources import id_fields
 from trilith.job import parse_job
 from trilith.job.opening.stream import open_stream
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.worker.stream.reader import StreamRequest
 
@@ -37,7 +37,7 @@ def plan_of(log, *, only_trains=True, source=(), **sections):
         "features": [USER, ITEM, SITE],
         "model": {"kind": "logistic"},
     }
-    return resolve(parse_job(json.dumps(job | sections)), only_trains=only_trains)
+    return resolve_plan(parse_job(json.dumps(job | sections)), only_trains=only_trains)
 
 
 @pytest.mark.parametrize(
@@ -76,8 +76,8 @@ def test_columns_with_other_uses_are_not_converted_to_integers(log, changes, exp
 def test_the_warm_up_compiles_the_kernels_if_a_second_chunk_may_follow(
     tmp_path, monkeypatch, sizes, follow, expected
 ):
-    calls, kernel = [], id_fields.identify_fields
-    monkeypatch.setattr(id_fields, "identify_fields", lambda *a: calls.append(a) or kernel(*a))
+    calls, kernel = [], id_fields.compute_field_ids
+    monkeypatch.setattr(id_fields, "compute_field_ids", lambda *a: calls.append(a) or kernel(*a))
     for size in sizes:
         lines = f"u{size},i,s,1,1700000000\n" * size
         (tmp_path / f"{size}.csv").write_text("user,item,site,click,ts\n" + lines)
@@ -116,6 +116,6 @@ def test_pair_counts_are_unchanged_if_batches_are_prepared_together(log, monkeyp
         return [[array.tolist() for array in own] for own in arrays], seen[0].batch.dense.base
 
     together, shared = read()
-    monkeypatch.setattr("trilith.job.opening.stream._splits_freely", lambda *_: False)
+    monkeypatch.setattr("trilith.job.opening.stream._is_splittable", lambda *_: False)
     assert together == read()[0]
     assert len(shared) > len(together[0][0])

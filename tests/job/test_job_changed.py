@@ -14,8 +14,8 @@ from trilith.base.errors import IncompatibleModelError, SpecError
 from trilith.cluster.coordinator.recovery import check_plan
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
-from trilith.job.plan import with_options
-from trilith.job.planner import resolve
+from trilith.job.plan import with_cli_overrides
+from trilith.job.planner import resolve_plan
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 
@@ -41,7 +41,7 @@ DEEP = {"kind": "deepfm", "dim": 4, "hidden": [8]}
 
 def plan_of(store: Path, features: list[dict[str, Any]], **changes: Any) -> Plan:
     settings = {"model": DEEP, "admin": "off", "store": {"url": str(store)}, **changes}
-    return resolve(parse_job(job_text(features=features, **settings)))
+    return resolve_plan(parse_job(job_text(features=features, **settings)))
 
 
 @pytest.fixture(scope="module")
@@ -225,7 +225,7 @@ def test_a_job_starts_at_its_initial_bias_and_resumes(tmp_path: Path, kind: str)
     plan = plan_of(tmp_path, [USER], model=model, train={"initial_bias": -3, "batch_size": 64})
     first: list[float] = []
     for examples in (64, 128):
-        plan = with_options(plan, max_examples=examples, keep_going=False)
+        plan = with_cli_overrides(plan, max_examples=examples, keep_going=False)
         with LocalRun(
             plan, clock=ManualClock(1), serve=False, on_batch=lambda *seen: first.append(seen[2][0])
         ) as run:

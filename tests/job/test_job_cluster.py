@@ -13,7 +13,7 @@ from tests.e2e.jobs import job_text, write_job
 from trilith.cli.app import app
 from trilith.job import job_schema, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.facts import cluster_facts
+from trilith.job.facts import describe_cluster
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import configure
 from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection, RolesSection
@@ -29,7 +29,7 @@ def plan_of(spread: ProcessCounts | None = None, **changes: Any) -> Plan:
     return configure(parse_job(job_text(**changes), folder=Path("/jobs")), spread=spread)
 
 
-def problem_of(spread: ProcessCounts | None = None, **changes: Any) -> str:
+def job_error(spread: ProcessCounts | None = None, **changes: Any) -> str:
     with pytest.raises(JobFileError) as caught:
         plan_of(spread, **changes)
     assert len(caught.value.problems) == 1
@@ -71,12 +71,12 @@ def test_all_keys_of_the_cluster_section_are_read() -> None:
         start_timeout_s=120.0,
         hang_timeout_s=180.0,
     )
-    assert plan.cluster.resources.shard.bundle() == {
+    assert plan.cluster.resources.shard.to_ray_bundle() == {
         "CPU": 2.0,
         "memory": float(1 << 30),
         "ssd": 0.5,
     }
-    assert (len(plan.shards), len(plan.serve.servers)) == (2, 3)
+    assert (len(plan.shards), len(plan.serve.replica_configs)) == (2, 3)
 
 
 def test_explicit_process_counts_override_the_section() -> None:
@@ -85,7 +85,7 @@ def test_explicit_process_counts_override_the_section() -> None:
     cluster = plan.cluster
     assert (cluster.shards, cluster.standbys, cluster.workers, cluster.replicas) == (3, 0, 1, 0)
     assert len(plan.shards) == 3
-    assert plan.serve.servers == ()
+    assert plan.serve.replica_configs == ()
 
 
 def test_cluster_section_has_no_effect_in_a_single_process() -> None:
@@ -133,7 +133,7 @@ def test_cluster_section_has_no_effect_in_a_single_process() -> None:
     ],
 )
 def test_a_job_that_cannot_run_on_a_cluster_is_rejected(changes: dict[str, Any], said: str) -> None:
-    problem = problem_of(ProcessCounts(), **{"store": STORE, **changes})
+    problem = job_error(ProcessCounts(), **{"store": STORE, **changes})
     assert re.search(said, problem), problem
 
 
@@ -145,12 +145,12 @@ def test_the_replica_count_applies_to_each_part(
 ) -> None:
     section = None if spread is None else {"replicas": 2}
     plan = plan_of(spread, store=STORE, serve={"parts": 3, "replicas": 2}, cluster=section)
-    assert (plan.serve.parts, plan.serve.replicas, len(plan.serve.servers)) == (
+    assert (plan.serve.parts, plan.serve.replicas, len(plan.serve.replica_configs)) == (
         3,
         replicas,
         replicas,
     )
-    assert f"{replicas} replica(s), each with 1/3 of the rows" in cluster_facts(plan)
+    assert f"{replicas} replica(s), each with 1/3 of the rows" in describe_cluster(plan)
 
 
 @pytest.mark.system
@@ -163,7 +163,7 @@ def test_schema_and_validate_show_the_cluster_section(tmp_path: Path) -> None:
 
 
 def test_validate_reports_why_a_job_cannot_run_on_a_cluster() -> None:
-    assert "it needs a store" in cluster_facts(plan_of())
-    assert "per-example updates" in cluster_facts(
+    assert "it needs a store" in describe_cluster(plan_of())
+    assert "per-example updates" in describe_cluster(
         plan_of(train={"grain": "example"}, tables={"default": {"optimizer": {"kind": "ftrl"}}})
     )

@@ -18,7 +18,7 @@ _CSV = {"format": "csv", "path": "x.csv"}
 _LABEL = {"column": "y"}
 
 
-def problems_of(text: str) -> list[str]:
+def job_errors(text: str) -> list[str]:
     with pytest.raises(JobFileError) as caught:
         configure(parse_job(text, file="bad.yaml"))
     return str(caught.value).splitlines()
@@ -225,7 +225,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
 def test_invalid_job_is_rejected_with_a_one_line_error(
     changes: dict[str, Any], said: list[str]
 ) -> None:
-    lines = problems_of(job_text(**changes))
+    lines = job_errors(job_text(**changes))
     assert len(lines) == 1
     assert lines[0].startswith("bad.yaml")
     for part in said:
@@ -245,7 +245,7 @@ model:
   kind: fm
   dim: 0
 """
-    lines = problems_of(text)
+    lines = job_errors(text)
     assert [line.split(":")[1] for line in lines] == ["4", "7", "10"]
     assert "features[C1].ttl" in lines[0]
     assert "features[age].scale" in lines[1]

@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.jobs import job_text
 from trilith.job import job_schema, load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.facts import store_facts
+from trilith.job.facts import describe_store
 from trilith.job.planner import configure
 
 if TYPE_CHECKING:
@@ -170,5 +170,5 @@ def test_the_description_of_a_store_omits_its_password() -> None:
     plan = configure(parse_job(text, environment={"TOKEN": _SECRET}))
     assert plan.store is not None
     assert _SECRET in plan.store.url
-    assert store_facts(plan).startswith("s3://***@bucket/x, ")
+    assert describe_store(plan).startswith("s3://***@bucket/x, ")
     assert _SECRET not in repr(plan)

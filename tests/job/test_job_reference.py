@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from trilith.cli.app import app
 from trilith.job import job_schema
 from trilith.job.schema.document import parse_document
-from trilith.job.schema.reference import reference, written
+from trilith.job.schema.reference import build_reference, format_value
 from trilith.job.schema.settings import JobSettings
 from trilith.ps.optimizers import OPTIMIZERS, optimizer_from_mapping
 
@@ -66,13 +66,15 @@ def test_every_key_has_a_description_and_valid_examples(field: FieldInfo) -> Non
     adapter = TypeAdapter[Any](field.rebuild_annotation())
     for example in field.examples:
         adapter.validate_json(json.dumps(example), strict=True)
-        text = f"key: {written(example)}"
+        text = f"key: {format_value(example)}"
         if "${" not in text:
             assert parse_document(text, "job", Path(), {}).root == {"key": example}
 
 
 def test_every_optimizer_setting_has_a_valid_example() -> None:
-    part = next(part for part in reference(job_schema()) if part.place == "tables.NAME.optimizer")
+    part = next(
+        part for part in build_reference(job_schema()) if part.place == "tables.NAME.optimizer"
+    )
     assert part.kinds.keys() == OPTIMIZERS.keys()
     for kinds, keys in part.keys.items():
         for key in keys:

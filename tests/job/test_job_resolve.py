@@ -11,15 +11,15 @@ import pytest
 from tests.e2e.jobs import job_text
 from tests.model.ratio import Ratio
 from trilith.base.errors import SpecError
-from trilith.base.section import duration_of
+from trilith.base.section import to_seconds
 from trilith.base.units import format_duration
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure, resolve
+from trilith.job.planner import configure, resolve_plan
 from trilith.job.schema.document import parse_document
-from trilith.job.schema.features import section_of
+from trilith.job.schema.features import make_feature_section
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
-from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
+from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.features import (
     KINDS,
     Bucketised,
@@ -31,7 +31,7 @@ from trilith.model.features import (
 from trilith.ps.admission import AdmitAfter, AdmitAll
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, RowwiseAdaGrad
 from trilith.ps.shard.buckets import dense_owner, even_shard_map
-from trilith.ps.stream import title_of
+from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
     from trilith.job.plan import Plan
@@ -59,18 +59,18 @@ def plan_of(**changes: Any) -> Plan:
     ],
 )
 def test_durations_are_parsed(text: object, seconds: float) -> None:
-    assert duration_of(text) == seconds
+    assert to_seconds(text) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "5", "h", "5 hours", "-1s", -1, True, None, "1h 30"])
 def test_invalid_duration_is_rejected(text: object) -> None:
     with pytest.raises(ValueError, match="duration"):
-        duration_of(text)
+        to_seconds(text)
 
 
 @pytest.mark.parametrize("text", ["250ms", "30s", "5m", "6h", "30d", "2w"])
 def test_a_formatted_duration_parses_to_the_same_value(text: str) -> None:
-    assert duration_of(format_duration(duration_of(text))) == duration_of(text)
+    assert to_seconds(format_duration(to_seconds(text))) == to_seconds(text)
 
 
 def test_scalars_are_parsed_as_yaml_1_2() -> None:
@@ -118,10 +118,10 @@ def test_feature_section_keys_are_derived_from_the_feature_class(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(KINDS, "ratio", Ratio)  # type: ignore[arg-type]
-    section = section_of(Ratio)
+    section = make_feature_section(Ratio)
     assert [*section.model_fields] == ["name", "kind", "column", "in_requests", "by"]
     given = {"name": "clicks", "kind": "ratio", "by": "views"}
-    assert section.model_validate(given).feature() == Ratio("clicks", "clicks", "views")
+    assert section.model_validate(given).to_feature() == Ratio("clicks", "clicks", "views")
 
 
 def test_range_in_a_feature_name_expands_to_many_features() -> None:
@@ -223,7 +223,7 @@ def test_the_time_unit_is_inferred_unless_the_job_sets_it() -> None:
 def test_a_job_can_define_its_missing_values() -> None:
     assert plan_of().examples.features.missing == USUAL_MISSING
     chosen = plan_of(missing=["NA", "-1"]).examples.features.missing
-    assert chosen == MissingTexts(("NA", "-1"), ())
+    assert chosen == MissingStrings(("NA", "-1"), ())
 
 
 def test_formats_without_a_list_type_require_a_separator() -> None:
@@ -248,10 +248,10 @@ def test_replicas_listen_on_consecutive_ports() -> None:
             "anonymous": True,
         }
     )
-    assert [server.port for server in plan.serve.servers] == [9000, 9001, 9002]
-    assert [server.metrics_port for server in plan.serve.servers] == [9100, 9101, 9102]
+    assert [server.port for server in plan.serve.replica_configs] == [9000, 9001, 9002]
+    assert [server.metrics_port for server in plan.serve.replica_configs] == [9100, 9101, 9102]
     free = plan_of(serve={"replicas": 2, "listen": "127.0.0.1:0"})
-    assert [server.port for server in free.serve.servers] == [0, 0]
+    assert [server.port for server in free.serve.replica_configs] == [0, 0]
 
 
 def test_model_name_contains_the_job_name_and_a_fingerprint() -> None:
@@ -281,8 +281,8 @@ def test_relative_paths_start_from_the_job_file(tmp_path: Path) -> None:
         ),
         encoding="utf-8",
     )
-    plan = resolve(load_job(file))
-    assert [title_of(name) for name in plan.source.partitions()] == ["data.csv"]
+    plan = resolve_plan(load_job(file))
+    assert [display_name(name) for name in plan.source.partitions()] == ["data.csv"]
     assert plan.train.quarantine == tmp_path / "bad.jsonl"
 
 

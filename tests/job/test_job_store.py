@@ -13,13 +13,13 @@ from tests.e2e.jobs import job_text, write_job
 from trilith.base.errors import SpecError
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenSource
-from trilith.base.section import size_of
+from trilith.base.section import to_bytes
 from trilith.base.units import format_size
 from trilith.cli.app import app
 from trilith.job import job_schema, load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.facts import service_facts, store_facts
-from trilith.job.model_spec import spread
+from trilith.job.facts import describe_service, describe_store
+from trilith.job.model_spec import redistribute_shards
 from trilith.job.planner import configure
 from trilith.job.schema.operator_sections import AdminSection
 from trilith.ps.shard.buckets import even_shard_map
@@ -36,7 +36,7 @@ def plan_of(**changes: Any) -> Plan:
     return configure(parse_job(job_text(**changes)))
 
 
-def problem_of(**changes: Any) -> str:
+def job_error(**changes: Any) -> str:
     with pytest.raises(JobFileError) as caught:
         plan_of(**changes)
     assert len(caught.value.problems) == 1
@@ -53,20 +53,20 @@ def model_of(**changes: Any) -> str:
      (7, 7)],
 )  # fmt: skip
 def test_sizes_are_parsed_and_formatted(text: object, size: int) -> None:
-    assert size_of(text) == size
-    assert size_of(format_size(size)) == size
+    assert to_bytes(text) == size
+    assert to_bytes(format_size(size)) == size
 
 
 @pytest.mark.parametrize("text", ["", "5", "GiB", "5 gigabytes", "-1B", -1, 1.5, True, None])
 def test_invalid_size_is_rejected(text: object) -> None:
     with pytest.raises(ValueError, match="size"):
-        size_of(text)
+        to_bytes(text)
 
 
 def test_a_job_without_a_store_section_has_no_store() -> None:
     plan = plan_of()
     assert plan.store is None
-    assert "none" in store_facts(plan)
+    assert "none" in describe_store(plan)
 
 
 def test_by_default_a_store_is_relative_to_the_job_file_and_saves_every_second(
@@ -75,7 +75,7 @@ def test_by_default_a_store_is_relative_to_the_job_file_and_saves_every_second(
     job = load_job(write_job(tmp_path, store={"url": "runs/store", "checkpoint_every": None}))
     plan = configure(job)
     assert plan.store == StoreSection(str(tmp_path / "runs/store"))
-    assert "every 1s, kept: the latest 1,000" in store_facts(plan)
+    assert "every 1s, kept: the latest 1,000" in describe_store(plan)
     seldom = plan_of(
         store={"url": "a", "checkpoint_every": None}, serve={"sync_interval": "5s"}
     ).store
@@ -105,7 +105,7 @@ def test_all_keys_of_the_store_section_are_read() -> None:
         KeepSection(None, 86_400.0, 20 << 30),
         CompactSection(0.5, 10, 1 << 30),
     )
-    assert store_facts(plan).endswith("kept: 1d back, within 20GiB")
+    assert describe_store(plan).endswith("kept: 1d back, within 20GiB")
 
 
 def test_store_argument_overrides_the_jobs_store_url() -> None:
@@ -142,7 +142,7 @@ def test_an_empty_store_url_is_rejected() -> None:
     ],
 )
 def test_invalid_store_section_is_rejected(changes: dict[str, Any], said: list[str]) -> None:
-    problem = problem_of(**changes)
+    problem = job_error(**changes)
     for part in said:
         assert part in problem
 
@@ -150,7 +150,7 @@ def test_invalid_store_section_is_rejected(changes: dict[str, Any], said: list[s
 def test_by_default_the_admin_service_listens_on_loopback() -> None:
     plan = plan_of()
     assert plan.admin == AdminSection("127.0.0.1", 0)
-    assert service_facts(plan.admin) == "127.0.0.1, any free port, no token, no TLS"
+    assert describe_service(plan.admin) == "127.0.0.1, any free port, no token, no TLS"
 
 
 def test_admin_service_can_be_disabled() -> None:
@@ -158,7 +158,7 @@ def test_admin_service_can_be_disabled() -> None:
         text = job_text()[:-1] + f', "admin": {admin}}}'
         plan = configure(parse_job(text))
         assert plan.admin is None
-        assert service_facts(plan.admin) == "off"
+        assert describe_service(plan.admin) == "off"
 
 
 def test_non_loopback_admin_service_requires_a_token_and_tls(tmp_path: Path) -> None:
@@ -177,7 +177,7 @@ def test_non_loopback_admin_service_requires_a_token_and_tls(tmp_path: Path) -> 
         TokenSource("correct-horse"),
         TokenSource(file=tmp_path / "more.tokens", calls_per_s=2.0),
     )
-    assert service_facts(plan.admin) == "192.0.2.1, port 7000, 2 tokens, TLS"
+    assert describe_service(plan.admin) == "192.0.2.1, port 7000, 2 tokens, TLS"
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.8.0.1", "localhost", "[::1]"])
@@ -205,7 +205,7 @@ def test_loopback_needs_no_token_and_no_tls(host: str) -> None:
     ],
 )
 def test_invalid_admin_section_is_rejected(admin: Any, said: str) -> None:
-    assert said in problem_of(admin=admin)
+    assert said in job_error(admin=admin)
 
 
 def test_the_schema_shows_the_sections() -> None:
@@ -258,7 +258,7 @@ def test_plan_builds_shard_specs_for_any_shard_count(shards: int) -> None:
     assert configure(
         parse_job(job_text(**changes)), shards=shards
     ).shards == expected  # fmt: skip
-    by_hand = spread(plan.shards, shards)
+    by_hand = redistribute_shards(plan.shards, shards)
     assert dense_of(by_hand) == dense_of(expected)
     assert [spec.shard for spec in by_hand] == list(range(shards))
     assert even_shard_map(shards).max() + 1 == len(by_hand)
@@ -269,7 +269,7 @@ def test_invalid_shard_count_is_rejected() -> None:
     with pytest.raises(JobFileError, match=r"train\.shards: .*1 to 1,024"):
         plan.shard_specs(0)
     with pytest.raises(SpecError):
-        spread(plan.shards, 2_000)
+        redistribute_shards(plan.shards, 2_000)
     by_example = plan_of(
         train={"grain": "example", "standbys": 1},
         tables={"default": {"optimizer": {"kind": "ftrl"}}},

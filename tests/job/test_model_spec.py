@@ -11,9 +11,9 @@ from trilith.engine.engine import Engine
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.model_spec import ModelSpec, TrainedModel
-from trilith.job.planner import configure, resolve
+from trilith.job.planner import configure, resolve_plan
 from trilith.job.spec_builder import build_spec
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 
 SOURCE = {"format": "synthetic", "records": 500}
 
@@ -24,19 +24,19 @@ SOURCE = {"format": "synthetic", "records": 500}
     ids=["plain", "statistics", "calibration"],
 )
 def test_an_unpickled_spec_is_equal_and_builds_the_same_tables(keys):
-    spec = ModelSpec.of(resolve(parse_job(job_text(source=SOURCE, **keys))))
+    spec = ModelSpec.of(resolve_plan(parse_job(job_text(source=SOURCE, **keys))))
     copy = pickle.loads(pickle.dumps(spec))  # noqa: S301
     assert copy == spec
     assert copy.shard_specs(3) == spec.shard_specs(3)
-    stored = TrainedModel(describe(spec.shards), is_loaded=True)
-    assert copy.fitted(stored) == spec.fitted(stored)
+    stored = TrainedModel(describe_model(spec.shards), is_loaded=True)
+    assert copy.with_stored_model(stored) == spec.with_stored_model(stored)
     with pytest.raises(FrozenInstanceError):
         copy.name = "other"
 
 
 @pytest.mark.system
 def test_an_unpickled_spec_trains_the_same_model():
-    plan = resolve(parse_job(job_text(source=SOURCE)))
+    plan = resolve_plan(parse_job(job_text(source=SOURCE)))
     copy = pickle.loads(pickle.dumps(ModelSpec.of(plan)))  # noqa: S301
     engines = [Engine(spec, ManualClock()) for spec in (plan, copy)]
     untrained = engines[0].digest()

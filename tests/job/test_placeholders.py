@@ -8,11 +8,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from tests.e2e.shop import BEFORE, ITEM, USER, query, records, shop_job, stored, train
+from tests.e2e.shop import BEFORE, ITEM, USER, open_job_store, query, records, shop_job, train
 from trilith.base.clock import SystemClock
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.features.slates import slate_keys
-from trilith.model.fids import fid
+from trilith.model.fids import make_fid
 
 PLACEHOLDERS = ["undefined", "(not set)", "[object Object]", str(UUID(int=0))]
 
@@ -33,8 +33,10 @@ def test_placeholder_ids_get_no_history_attributes_or_deduplication(tmp_path) ->
     source = {"format": "jsonl", "path": "log.jsonl", "unique": "event"}
     job = shop_job(tmp_path, shown, features=[USER, ITEM, BEFORE, country], source=source)
     assert train(job)[1].examples == 9
-    predictor = stored(job).predictor(SystemClock())
-    batch = predictor.batch_of(query(predictor, {"item": "i0"}, [{"user": user} for user in users]))
+    predictor = open_job_store(job).predictor(SystemClock())
+    batch = predictor.build_batch(
+        query(predictor, {"item": "i0"}, [{"user": user} for user in users])
+    )
     assert batch.columns["before"].lengths.tolist() == [0, 0, 0, 0, 1]
     countries = batch.columns["country"].fids & np.uint64(2**48 - 1)
-    assert countries.tolist() == [fid(0, None)] * 4 + [fid(0, "SE")]
+    assert countries.tolist() == [make_fid(0, None)] * 4 + [make_fid(0, "SE")]

@@ -9,11 +9,13 @@ import pytest
 
 from tests.e2e.jobs import TORCH, job_text
 from trilith.job import parse_job
-from trilith.job.opening.serving import why_in_threads
+from trilith.job.opening.serving import threaded_serving_reason
 
 
-def why(**changes):
-    return why_in_threads(parse_job(job_text(**changes), file="job.yaml", folder=Path()).settings)
+def reason_for_threads(**changes):
+    return threaded_serving_reason(
+        parse_job(job_text(**changes), file="job.yaml", folder=Path()).settings
+    )
 
 
 @pytest.mark.parametrize(
@@ -29,12 +31,12 @@ def why(**changes):
     ],
 )
 def test_serving_uses_threads_if_the_job_needs_more_than_shared_rows(changes, reason) -> None:
-    assert reason in why(**changes)
+    assert reason in reason_for_threads(**changes)
 
 
 def test_serving_defaults_to_a_child_process_if_memfd_is_available(monkeypatch) -> None:
-    assert why() == ""
+    assert reason_for_threads() == ""
     monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda-forge's Python
-    assert why() == ""
+    assert reason_for_threads() == ""
     monkeypatch.setattr("trilith.base.system.IS_LINUX", False)
-    assert "shared memory" in why()
+    assert "shared memory" in reason_for_threads()

@@ -14,7 +14,7 @@ from trilith.cluster.coordinator.recovery import check_plan
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ COUNTED = {"of": ["item"], "windows": ["1m", "1h"]}
 
 
 def plan_of(store: Path, statistics: Any) -> Plan:
-    return resolve(
+    return resolve_plan(
         parse_job(job_text(statistics=statistics, store={"url": str(store)}, admin="off"))
     )
 
@@ -54,7 +54,7 @@ def plan_of(store: Path, statistics: Any) -> Plan:
 )  # fmt: skip
 def test_invalid_statistics_are_rejected(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(JobFileError) as caught:
-        resolve(parse_job(job_text(**{"statistics": "auto", **changes})))
+        resolve_plan(parse_job(job_text(**{"statistics": "auto", **changes})))
     assert "statistics" in str(caught.value)
     assert said in str(caught.value)
 

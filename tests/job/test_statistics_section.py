@@ -15,7 +15,7 @@ from tests.e2e.test_closed_loop import LOOP
 from tests.ingest.log.logs import writer
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure, resolve
+from trilith.job.planner import configure, resolve_plan
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -36,10 +36,10 @@ OUTCOMES = ("views", "click", "purchase")
 
 
 def plan_of(statistics: Any, **changes: Any) -> Plan:
-    return resolve(parse_job(job_text(statistics=statistics, **changes)))
+    return resolve_plan(parse_job(job_text(statistics=statistics, **changes)))
 
 
-def measured(**settings: Any) -> Statistics:
+def resolve_statistics(**settings: Any) -> Statistics:
     section = {"of": ["user", "item"], "windows": ["1m", "1h"], **settings}
     model = {"kind": "deepfm", "dim": 2, "hidden": [2]}
     found = plan_of(section, labels=LABELS, model=model).examples.features.statistics
@@ -48,11 +48,11 @@ def measured(**settings: Any) -> Statistics:
 
 
 def test_each_outcome_adds_its_own_inputs_but_all_outcomes_are_stored() -> None:
-    whole = measured()
-    by_outcome = {name: measured(count=[name]) for name in OUTCOMES}
+    whole = resolve_statistics()
+    by_outcome = {name: resolve_statistics(count=[name]) for name in OUTCOMES}
     assert all(by_outcome[name].inputs for name in OUTCOMES)
     for names in chain.from_iterable(combinations(OUTCOMES, n) for n in (1, 2, 3)):
-        found = measured(count=names)
+        found = resolve_statistics(count=names)
         assert {*found.inputs} == {
             statistic for name in names for statistic in by_outcome[name].inputs
         }
@@ -62,7 +62,7 @@ def test_each_outcome_adds_its_own_inputs_but_all_outcomes_are_stored() -> None:
 
 def test_unknown_outcome_error_lists_the_valid_outcomes() -> None:
     with pytest.raises(JobFileError) as caught:
-        measured(count=["views", "clck"])
+        resolve_statistics(count=["views", "clck"])
     assert "statistics.count[1]: found clck" in str(caught.value)
     assert "did you mean click?; allowed: views, click, purchase" in str(caught.value)
 
@@ -88,7 +88,7 @@ def test_mean_rating_statistics_are_trained_and_filled_in_at_serving(tmp_path: P
         hours = "" if n % 2 else "many" if n % 100 == 0 else film / 4
         lines.append(f"{1_700_000_000 + 3_600 * n},{n % 11},{film},{1 + film % 5},{hours}")
     (tmp_path / "ratings.csv").write_text("\n".join(lines) + "\n")
-    plan = resolve(load_job(write_job(tmp_path, **RATINGS)))
+    plan = resolve_plan(load_job(write_job(tmp_path, **RATINGS)))
     assert "film rating mean 30d" in plan.examples.features.layout.numbers
     with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
         last_us = (1_700_000_000 + 3_600 * 599) * 1_000_000
@@ -115,7 +115,7 @@ def loop_on(folder: Path, slate_size: int, **changes: Any) -> Plan:
         for name in ("user", "item", "brand")
     ]
     job = write_job(folder, **{**LOOP, **changes}, features=features, statistics="auto")
-    return (resolve if rows else configure)(load_job(job))
+    return (resolve_plan if rows else configure)(load_job(job))
 
 
 def inputs_of(plan: Plan) -> list[str]:

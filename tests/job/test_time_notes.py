@@ -19,7 +19,7 @@ BEGIN_S = 1_710_406_800
 MOMENTS = [datetime.fromtimestamp(BEGIN_S + i * HOUR_S, UTC) for i in range(60)]
 
 
-def reported(folder: Path, times: Sequence[object], **event_time: Any) -> str:
+def time_warning(folder: Path, times: Sequence[object], **event_time: Any) -> str:
     """Return the warning about times that both `train` and `validate` print, or "" if there is none."""
     lines = [f'"{time}",u{i % 7},{int(i % 3 == 0)}' for i, time in enumerate(times)]
     notes = [
@@ -46,29 +46,29 @@ def reported(folder: Path, times: Sequence[object], **event_time: Any) -> str:
 def test_an_implausible_time_is_reported_with_a_likely_unit(
     tmp_path: Path, times: Sequence[object], setting: str
 ) -> None:
-    assert f"with event_time.{setting}" in reported(tmp_path, times)
+    assert f"with event_time.{setting}" in time_warning(tmp_path, times)
 
 
 def test_an_explicit_unit_is_trusted_unless_another_fits(tmp_path: Path) -> None:
     since_begin = range(0, 600, 10)
-    assert "counts seconds from another starting point" in reported(tmp_path, since_begin)
-    assert not reported(tmp_path, since_begin, unit="s")
+    assert "counts seconds from another starting point" in time_warning(tmp_path, since_begin)
+    assert not time_warning(tmp_path, since_begin, unit="s")
     seconds = [round(when.timestamp()) for when in MOMENTS]
-    assert "with event_time.unit: s it is 2024-03-14" in reported(tmp_path, seconds, unit="ms")
+    assert "with event_time.unit: s it is 2024-03-14" in time_warning(tmp_path, seconds, unit="ms")
 
 
 def test_single_very_old_timestamp_does_not_suggest_a_wrong_unit(tmp_path: Path) -> None:
-    assert not reported(tmp_path, [1, *(round(when.timestamp()) for when in MOMENTS)])
+    assert not time_warning(tmp_path, [1, *(round(when.timestamp()) for when in MOMENTS)])
 
 
 def test_unparsable_times_are_reported_with_their_format(tmp_path: Path) -> None:
     times = [f"{when:%m/%d/%Y %I:%M:%S %p}" for when in MOMENTS]
-    assert 'set event_time.format: "%m/%d/%Y %I:%M:%S %p"' in reported(tmp_path, times)
+    assert 'set event_time.format: "%m/%d/%Y %I:%M:%S %p"' in time_warning(tmp_path, times)
 
 
 def test_valid_times_cause_no_warning(tmp_path: Path) -> None:
     for times in ([when.isoformat() for when in MOMENTS], range(874_724_710, 874_724_770)):
-        assert not reported(tmp_path, times)
+        assert not time_warning(tmp_path, times)
 
 
 def test_a_file_sorted_by_another_column_is_reported(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.jobs import job_text
 from trilith.ingest.kernels import joining
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import ProcessRole, warm_up
 from trilith.model.features import Histories
 from trilith.model.features.statistics import Statistics
@@ -38,7 +38,7 @@ def test_a_server_warms_up_before_it_follows_the_job(
         warmed_up.append(service)
 
     monkeypatch.setattr(ModelHandlers, "warm_up_model", count)
-    warm_up(resolve(parse_job(job_text())), duty=duty)
+    warm_up(resolve_plan(parse_job(job_text())), duty=duty)
     assert len(warmed_up) == answers
 
 
@@ -64,7 +64,7 @@ def test_enrichers_are_warmed_up_before_training(
         {"name": "item", "kind": "categorical", "column": "item_id"},
         {"name": "before", "kind": "history", "of": "item", "by": "user"},
     ]
-    warm_up(resolve(parse_job(job_text(features=features, statistics="auto"))), duty="worker")
+    warm_up(resolve_plan(parse_job(job_text(features=features, statistics="auto"))), duty="worker")
     assert {"Statistics", "Histories"} == set(completed)
 
 
@@ -78,7 +78,7 @@ def test_multi_shard_warm_up_covers_every_needed_training_path(
     for module, name in ((joint_shards, "place_rows"), (working_copy, "copy_rows")):
         kernel = getattr(module, name)
         monkeypatch.setattr(module, name, lambda *a, k=kernel, n=name: called.add(n) or k(*a))
-    warm_up(resolve(parse_job(job_text(train={"shards": 2}))), duty=duty)
+    warm_up(resolve_plan(parse_job(job_text(train={"shards": 2}))), duty=duty)
     assert called == expected
 
 
@@ -86,11 +86,11 @@ def test_deepfm_warm_up_compiles_low_cardinality_feature_kernels(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     called: set[str] = set()
-    for name in ("add_shares", "sum_shares"):
+    for name in ("sum_field_vectors", "sum_field_vectors_gradient"):
         kernel = getattr(mlp, name)
         monkeypatch.setattr(mlp, name, lambda *a, k=kernel, n=name: called.add(n) or k(*a))
-    warm_up(resolve(parse_job(job_text(model={"kind": "deepfm"}))), duty="training")
-    assert called == {"add_shares", "sum_shares"}
+    warm_up(resolve_plan(parse_job(job_text(model={"kind": "deepfm"}))), duty="training")
+    assert called == {"sum_field_vectors", "sum_field_vectors_gradient"}
 
 
 def test_a_closed_loop_compiles_the_joiner_before_it_serves(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_a_closed_loop_compiles_the_joiner_before_it_serves(tmp_path: Path) -> N
         "source": {"format": "log", "path": str(tmp_path / "events" / "examples")},
         "label": {"column": "click"},
     }
-    plan = resolve(parse_job(job_text(**changes)), follow=True)
+    plan = resolve_plan(parse_job(job_text(**changes)), follow=True)
     warm_up(plan)
     kernels: Any = joining
     for name in ("set_due", "take_due", "choose_actions"):

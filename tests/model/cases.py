@@ -55,7 +55,7 @@ def flat(gradients: Gradients) -> dict[str, F32]:
     return rows | {f"dense/{name}": grad for name, grad in gradients.dense.items()}
 
 
-def some_examples(inputs: Inputs, first: int, beyond: int) -> Inputs:
+def slice_examples(inputs: Inputs, first: int, beyond: int) -> Inputs:
     """Examples that follow one another alone, reading the same rows."""
     lookups = dict(inputs.lookups)
     for name, column in inputs.batch.columns.items():
@@ -66,5 +66,5 @@ def some_examples(inputs: Inputs, first: int, beyond: int) -> Inputs:
             if name in lookup.inverse:
                 inverse = {**lookup.inverse, name: lookup.inverse[name][begin:end]}
                 lookups[table] = replace(lookup, inverse=inverse, whole=None)
-    part = inputs.batch.part(slice(first, beyond), ())
+    part = inputs.batch.slice(slice(first, beyond), ())
     return Inputs(part, lookups, inputs.rows, inputs.dense)

@@ -30,7 +30,7 @@ class Ratio(DenseFeature):
         return (self.column, self.by)
 
     def extract(self, rows: InputRows) -> F32:
-        above, below = (rows.numbers(self.name, column).values for column in self.columns)
+        above, below = (rows.numeric_column(self.name, column).values for column in self.columns)
         with np.errstate(all="ignore"):
             found = above / below
         return np.where(np.isfinite(found), found, 0.0).astype(np.float32)

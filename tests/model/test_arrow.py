@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 import pytest
 
-from trilith.model.columns.arrow import castable, filled_words, text_buffers
+from trilith.model.columns.arrow import cast_or_null, filled_int64, text_buffers
 
 if TYPE_CHECKING:
     import numpy as np
@@ -20,7 +20,7 @@ DATE = r"^\d{4}-\d\d-\d\d"
 def test_only_unconvertible_values_become_null(bad_rows: list[int], bad: str) -> None:
     texts = [bad if row in bad_rows else "2024-01-01" for row in range(17)]
     column = pa.array([*texts, None], pa.string())
-    cast, failed = castable(column, pa.timestamp("us"), DATE)
+    cast, failed = cast_or_null(column, pa.timestamp("us"), DATE)
     assert ([] if failed is None else failed.nonzero()[0].tolist()) == bad_rows
     assert [i for i, valid in enumerate(cast.is_valid().to_pylist()) if not valid] == [
         *bad_rows,
@@ -41,5 +41,5 @@ def test_kernel_input_arrays_are_read_only_for_any_column_source() -> None:
         for column in (texts, texts.slice(1), received, pa.array(["", ""]))
         for array in text_buffers(column)
     ]
-    found += [filled_words(pa.array([1, 2], kind)) for kind in (pa.int64(), pa.int32())]
+    found += [filled_int64(pa.array([1, 2], kind)) for kind in (pa.int64(), pa.int32())]
     assert not any(array.flags.writeable for array in found)

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.model.assembly.assemble import BadRow, ExampleSpec, select
+from trilith.model.assembly.assemble import BadRow, ExampleSpec, select_rows
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.model.errors import FeatureError
 from trilith.model.features import Categorical, FeatureSpec, MultiValued, Numeric
@@ -254,7 +254,7 @@ def test_stream_without_event_time_needs_no_time_column() -> None:
     assert SPEC.columns == ("u", "g", "n", "y", "t")
     untimed = ExampleSpec(SPEC.features, SPEC.label, OffsetClock(start_us=7, step_us=10))
     assert untimed.columns == ("u", "g", "n", "y")
-    assert OffsetClock(start_us=7, step_us=10).of(np.array([3])).tolist() == [37]
+    assert OffsetClock(start_us=7, step_us=10).event_times_us(np.array([3])).tolist() == [37]
 
 
 def test_select_keeps_the_requested_order() -> None:
@@ -262,7 +262,7 @@ def test_select_keeps_the_requested_order() -> None:
         {"u": [1, 2, 3], "g": ["a|b", "", "c"], "n": [1, 2, 3], "y": [0, 1, 0], "t": [1, 2, 3]}
     )
     batch = SPEC.assemble(columns, np.arange(3, dtype=np.int64)).batch
-    picked = select(batch, np.array([2, 0], np.int64))
+    picked = select_rows(batch, np.array([2, 0], np.int64))
     assert picked.dense[:, 0].tolist() == [3.0, 1.0]
     assert picked.columns["g"].offsets is not None
     assert picked.columns["g"].offsets.tolist() == [0, 1, 3]
@@ -295,7 +295,7 @@ def test_weights_stay_with_their_examples() -> None:
     batch = assembled.batch
     assert batch.weights is not None
     assert batch.weights.tolist() == [5.0, 7.0]
-    part = batch.part(slice(1, 2), ())
+    part = batch.slice(slice(1, 2), ())
     assert part.weights is not None
     assert part.weights.tolist() == [7.0]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from trilith.model.bandit.kernels.posterior import BLOCK_ROWS, Terms, learn, predict
-from trilith.model.bandit.kernels.signs import add_signs
-from trilith.model.bandit.solved_heads import SolvedHeads
+from trilith.model.bandit.kernels.posterior import BLOCK_ROWS, Terms, predict, train_examples
+from trilith.model.bandit.kernels.signs import add_projections
+from trilith.model.bandit.solved_heads import SolvedHeadCache
 
 SIZE, HEADS, WEIGHTS = 8, 3, 4
 UPPER = np.triu_indices(SIZE)
@@ -29,10 +29,12 @@ class Problem:
         self.contexts = rng.normal(0, 0.4, (n, SIZE)).astype(np.float32).repeat(repeats, axis=0)
         self.sums = np.zeros((WEIGHTS, 2))
         self.rows = np.zeros((HEADS, SIZE + len(UPPER[0])), np.float32)
-        self.cache = SolvedHeads(SIZE)
+        self.cache = SolvedHeadCache(SIZE)
 
     def arguments(self):
-        slots = self.cache.slots(range(HEADS), [self.rows], np.tile(self.heads.priors, (HEADS, 1)))
+        slots = self.cache.solve_heads(
+            range(HEADS), [self.rows], np.tile(self.heads.priors, (HEADS, 1))
+        )
         scratch = np.empty((BLOCK_ROWS, 3)), np.empty((1, SIZE), np.float32)
         solved = self.cache.solved[slots]
         return self.weights, self.sums, self.heads, solved, self.contexts, *scratch
@@ -40,7 +42,9 @@ class Problem:
     def learn(self, labels, importance=1.0, *, fake=False):
         edges, slopes = np.arange(SIZE + 1), np.zeros((2 + SIZE, 2))
         importance = np.full(len(labels), importance, np.float32)
-        learn(*self.arguments(), np.float32(labels), importance, fake, self.rows, edges, slopes)
+        train_examples(
+            *self.arguments(), np.float32(labels), importance, fake, self.rows, edges, slopes
+        )
         return slopes[:, 0]
 
     def predict(self):
@@ -118,5 +122,5 @@ def test_random_signs_come_from_the_id_hash_bits():
         return np.array([2 * (bits >> at & 1) - 1 for at in range(70)])
 
     out, offsets = np.zeros((2, 70), np.float32), np.array([0, 2, 2, 3, 4])
-    add_signs(np.uint64([5, 6, 9, 7]), offsets, np.uint64(255), np.uint64(9), out)
+    add_projections(np.uint64([5, 6, 9, 7]), offsets, np.uint64(255), np.uint64(9), out)
     np.testing.assert_allclose(out, [(signs(5) + signs(6)) / 2**0.5, signs(7)], atol=1e-6)

@@ -14,7 +14,7 @@ from tests.model.cases import LAYOUTS, flat
 from tests.model.references import example_batch, random_inputs
 from trilith.job import parse_job
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.models import bfloat16, build_model
 from trilith.model.models.bfloat16 import Bfloat16Products
 from trilith.model.models.kernels.bfloat16 import BLOCK
@@ -27,7 +27,7 @@ AVX512 = {"avx512f", "avx512bw", "avx512bf16"}
 TINY = np.finfo(np.float32).tiny
 
 
-@pytest.fixture(params=[False, True][: 1 + bfloat16.has_instruction()], ids="native={}".format)
+@pytest.fixture(params=[False, True][: 1 + bfloat16.has_avx512_bf16()], ids="native={}".format)
 def products(request, monkeypatch):
     monkeypatch.setattr(bfloat16, "_LEAST_WORK", 0)
     return Bfloat16Products(is_native=request.param)
@@ -37,9 +37,9 @@ def products(request, monkeypatch):
 def _fast_cpu(monkeypatch):
     monkeypatch.setenv(bfloat16.VARIABLE, "fast")
     monkeypatch.setattr(bfloat16, "_LEAST_WORK", 0)
-    bfloat16._passes_check.cache_clear()
+    bfloat16._passes_self_test.cache_clear()
     yield
-    bfloat16._passes_check.cache_clear()
+    bfloat16._passes_self_test.cache_clear()
 
 
 def rounded(values):
@@ -151,8 +151,10 @@ def test_amd_cpus_use_the_instruction_by_default_and_others_on_request(
 ):
     monkeypatch.delenv(bfloat16.VARIABLE)
     monkeypatch.setattr(bfloat16, "_cpu_features", lambda: features)
-    monkeypatch.setattr(bfloat16, "_passes_check", lambda: True)
-    plan = resolve(parse_job(job_text(model={"kind": "deepfm"}, train={"precision": precision})))
+    monkeypatch.setattr(bfloat16, "_passes_self_test", lambda: True)
+    plan = resolve_plan(
+        parse_job(job_text(model={"kind": "deepfm"}, train={"precision": precision}))
+    )
     assert plan.mode.precision.value == expected
     assert (plan.make_model()._training_products is FLOAT32) == (expected == "float32")
     assert ("lacks AVX-512 BF16" in caplog.text) == (precision not in ("auto", expected))
@@ -213,14 +215,14 @@ def test_training_is_close_to_float32_and_inference_is_equal(kind, options, is_l
 )
 def test_the_recipe_shows_the_precision_that_the_model_uses(monkeypatch, cpu, changes, expected):
     monkeypatch.setenv(bfloat16.VARIABLE, cpu)
-    plan = resolve(parse_job(job_text(**{"model": {"kind": "deepfm"}, **changes})))
+    plan = resolve_plan(parse_job(job_text(**{"model": {"kind": "deepfm"}, **changes})))
     assert plan.mode.precision.value == expected
     assert (plan.make_model()._training_products is FLOAT32) == (expected == "float32")
 
 
 def test_each_worker_of_a_cluster_chooses_for_its_own_cpu(monkeypatch):
     text = job_text(model={"kind": "deepfm"}, store={"url": "s3://bucket/store"})
-    plan = resolve(parse_job(text), spread=ProcessCounts(workers=2))
+    plan = resolve_plan(parse_job(text), spread=ProcessCounts(workers=2))
     assert plan.mode.precision.value == "per worker"
     for cpu in ("slow", "fast"):
         monkeypatch.setenv(bfloat16.VARIABLE, cpu)

@@ -16,17 +16,17 @@ def test_logit_shift_and_probability_correction_match_the_paper(rate: float) -> 
     p = 1 / (1 + np.exp(-logits.astype(np.float64)))
     expected = p / (p + (1 - p) / rate)
     sampling = NegativeSampling(rate, "log_odds")
-    shifted = sigmoid(logits + np.float32(sampling.shift))
+    shifted = sigmoid(logits + np.float32(sampling.logit_shift))
     np.testing.assert_allclose(shifted, expected, rtol=1e-5)
     np.testing.assert_allclose(sampling.predictions(sigmoid(logits)), expected, rtol=1e-4)
 
 
 def test_weight_correction_leaves_predictions_unchanged() -> None:
     sampling = NegativeSampling(0.25, "weight")
-    assert sampling.shift == 0.0
+    assert sampling.logit_shift == 0.0
     some = np.array([0.1, 0.5], np.float32)
     assert sampling.predictions(some) is some
-    assert sampling.counts(np.array([1, 0], np.float32)).tolist() == [1, 4]
+    assert sampling.sampling_weights(np.array([1, 0], np.float32)).tolist() == [1, 4]
 
 
 @pytest.mark.parametrize("rate", [0.0, -1.0, 1.5, float("nan")])

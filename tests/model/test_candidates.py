@@ -27,7 +27,7 @@ LAYOUT = FeatureSpec(
 ).layout
 
 
-def some_candidates(model: Model, size: int, shared: int, seed: int) -> Candidates:
+def random_candidates(model: Model, size: int, shared: int, seed: int) -> Candidates:
     rng = np.random.default_rng(seed)
 
     def normal(*shape: int) -> F32:
@@ -62,16 +62,16 @@ def test_candidate_logits_match_batch_logits(kind: str, options: dict[str, objec
     model = pipeline_of(build_model(kind, LAYOUT, options), LAYOUT, None)
     for seed, size in enumerate((1, 2, 6, 7, 1_000, 3)):
         for shared in (0, 2, FIELDS):
-            candidates = some_candidates(model, size, shared, seed)
-            found = Pipeline.of(model).forward_candidates(candidates).copy()
-            expected = model.forward(candidates.inputs())
+            candidates = random_candidates(model, size, shared, seed)
+            found = Pipeline.from_model(model).forward_candidates(candidates).copy()
+            expected = model.forward(candidates.to_inputs())
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-4)
 
 
 def test_nan_input_propagates_through_all_layers() -> None:
     model = build_model("deepfm", LAYOUT, {"dim": 4, "hidden": [8, 8]})
-    candidates = some_candidates(model, 9, 2, 1)
+    candidates = random_candidates(model, 9, 2, 1)
     candidates.numbers[4, 0] = np.nan
-    assert np.flatnonzero(np.isnan(Pipeline.of(model).forward_candidates(candidates))).tolist() == [
-        4
-    ]
+    assert np.flatnonzero(
+        np.isnan(Pipeline.from_model(model).forward_candidates(candidates))
+    ).tolist() == [4]

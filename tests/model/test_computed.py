@@ -11,7 +11,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.model.columns.computed import ComputedColumn, nondeterministic_columns, with_computed
+from trilith.model.columns.computed import (
+    ComputedColumn,
+    add_computed_columns,
+    nondeterministic_columns,
+)
 from trilith.model.features import Categorical, FeatureSpec, Numeric
 
 if TYPE_CHECKING:
@@ -21,7 +25,7 @@ AT = datetime(2026, 3, 2, 8, 30, tzinfo=UTC)
 AT_S = AT.timestamp()
 
 
-def given(column: Any, kind: Kind) -> Any:
+def function_input(column: Any, kind: Kind) -> Any:
     """What a function is given of a column."""
     seen: list[Any] = []
 
@@ -29,7 +33,9 @@ def given(column: Any, kind: Kind) -> Any:
         seen.append(values)
         return [0] * len(values)
 
-    with_computed([ComputedColumn("new", function, {"x": kind})], pa.record_batch({"x": column}))
+    add_computed_columns(
+        [ComputedColumn("new", function, {"x": kind})], pa.record_batch({"x": column})
+    )
     return seen[0]
 
 
@@ -44,7 +50,7 @@ def given(column: Any, kind: Kind) -> Any:
     ],
 )
 def test_times_of_any_type_are_passed_as_seconds(column: Any) -> None:
-    np.testing.assert_array_equal(given(column, "number"), [AT_S, np.nan])
+    np.testing.assert_array_equal(function_input(column, "number"), [AT_S, np.nan])
 
 
 @pytest.mark.parametrize(
@@ -61,18 +67,18 @@ def test_times_of_any_type_are_passed_as_seconds(column: Any) -> None:
 def test_stored_values_are_passed_as_strings_and_numbers(
     column: Any, text: str, number: float
 ) -> None:
-    assert given(column, "text") == [text]
-    np.testing.assert_array_equal(given(column, "number"), [number])
+    assert function_input(column, "text") == [text]
+    np.testing.assert_array_equal(function_input(column, "number"), [number])
 
 
 def test_lists_are_passed_as_lists_and_scalars_are_wrapped_on_request() -> None:
     lists = pa.array([["light", "sale"], [], None])
-    assert given(lists, "text") == [["light", "sale"], [], None]
-    assert given(lists, "texts") == [["light", "sale"], [], []]
-    assert given(pa.array(["light", None]), "texts") == [["light"], []]
+    assert function_input(lists, "text") == [["light", "sale"], [], None]
+    assert function_input(lists, "texts") == [["light", "sale"], [], []]
+    assert function_input(pa.array(["light", None]), "texts") == [["light"], []]
     for column in (pa.array([[1, 2], [3]]), pa.array([["1", "2"], ["3"]])):
         for kind in ("number", "numbers"):
-            found = given(column, "numbers" if kind == "numbers" else "number")
+            found = function_input(column, "numbers" if kind == "numbers" else "number")
             assert [values.tolist() for values in found] == [[1.0, 2.0], [3.0]]
 
 

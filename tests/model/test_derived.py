@@ -29,7 +29,7 @@ MODELS = [
 ]
 
 
-def drawn(kind, options, heads=()):
+def random_model_and_inputs(kind, options, heads=()):
     rng = np.random.default_rng(1)
     model = build_model(kind, LAYOUT, options, heads)
     return model, random_inputs(rng, model, LAYOUT, example_batch(rng, LAYOUT, 9)), rng
@@ -58,14 +58,14 @@ def test_attention_matches_its_formula(dim) -> None:
 
 @pytest.mark.parametrize("given", [*MODELS, ("fm", {"dim": 17})], ids=str)
 def test_gradients_match_central_differences(given) -> None:
-    model, inputs, rng = drawn(*given)
+    model, inputs, rng = random_model_and_inputs(*given)
     check_gradients(model.forward, model.backward, inputs, rng)
 
 
 @pytest.mark.parametrize("given", MODELS[:2], ids=str)
 def test_layer_output_plus_fm_output_equals_the_full_logit(given) -> None:
     """So what learns by example and what learns from the batch add up to what is served."""
-    model, inputs, rng = drawn(*given)
+    model, inputs, rng = random_model_and_inputs(*given)
     machine = build_model("fm", FeatureLayout(PLAIN, LAYOUT.numbers), {"dim": 3})
     layers = model.forward_layered(inputs).layers
     np.testing.assert_allclose(layers + machine.forward(inputs), model.forward(inputs), atol=1e-5)

@@ -74,7 +74,7 @@ class Counting:
         return np.zeros(inputs.batch.size, np.float32)
 
 
-def of_many_ids(count: int) -> Inputs:
+def example_with_id_count(count: int) -> Inputs:
     """An example whose feature s has so many."""
     _, inputs, _ = case("logistic", "pooled", size=1)
     lookup = inputs.lookups["t"]
@@ -89,7 +89,7 @@ def of_many_ids(count: int) -> Inputs:
 
 def test_explanation_cost_does_not_grow_with_the_id_count() -> None:
     layout, unknown, model = LAYOUTS["pooled"], np.zeros(1, np.float32), Counting()
-    explain(model, of_many_ids(200_000), layout, unknown)
+    explain(model, example_with_id_count(200_000), layout, unknown)
     assert model.ids < 20_000_000
     with pytest.raises(ModelError, match="send shorter lists"):
-        explain(model, of_many_ids(2_000_000), layout, unknown)
+        explain(model, example_with_id_count(2_000_000), layout, unknown)

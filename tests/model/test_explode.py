@@ -76,7 +76,7 @@ def items_at(record: Record, places: list[int]) -> list[int]:
     return [record.shown[place] if place < len(record.shown) else 99 for place in places]
 
 
-def carried(lists: list[list[Any]], carrier: str) -> pa.Array[Any]:
+def encode_lists(lists: list[list[Any]], carrier: str) -> pa.Array[Any]:
     if carrier == "text":
         return pa.array(["|".join(map(str, values)) or None for values in lists], pa.string())
     if carrier == "closed text":
@@ -109,10 +109,10 @@ def test_explode_matches_a_reference_loop_for_every_column_type(
     columns = pa.RecordBatch.from_pydict(
         {
             "user": pa.array([record.user for record in log], pa.string()),
-            "shown": carried(shown, items),
-            "prices": carried([record.prices for record in log], others),
-            "clicked": carried([items_at(record, record.chosen) for record in log], others),
-            "clicked_at": carried([record.chosen for record in log], others),
+            "shown": encode_lists(shown, items),
+            "prices": encode_lists([record.prices for record in log], others),
+            "clicked": encode_lists([items_at(record, record.chosen) for record in log], others),
+            "clicked_at": encode_lists([record.chosen for record in log], others),
         }
     )
     spec = ExplodeSpec(**{**_fields(SPEC), label: LABELS[label]})

@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.model.columns.computed import ComputedColumn, with_computed
-from trilith.model.columns.missing import MissingTexts
+from trilith.model.columns.computed import ComputedColumn, add_computed_columns
+from trilith.model.columns.missing import MissingStrings
 from trilith.model.errors import FeatureError
 from trilith.model.features import (
     Bucketised,
@@ -24,7 +24,7 @@ from trilith.model.features import (
     MultiValued,
     Numeric,
 )
-from trilith.model.fids import fid
+from trilith.model.fids import make_fid
 
 if TYPE_CHECKING:
     from trilith.model.features.numeric import Transform
@@ -149,27 +149,27 @@ def test_boolean_in_any_spelling_is_parsed_as_a_number() -> None:
 def test_buckets_include_their_lower_boundary() -> None:
     feature = Bucketised("b", "x", 3, boundaries=(0.0, 10.0))
     column = pa.array([-1.0, 0.0, 9.9, 10.0, None])
-    assert fids(feature, column) == [fid(3, i) for i in (0, 1, 1, 2, None)]
+    assert fids(feature, column) == [make_fid(3, i) for i in (0, 1, 1, 2, None)]
 
 
 def test_criteo_buckets_of_small_and_large_numbers_do_not_collide() -> None:
     feature = Bucketised("b", "x", 3, buckets="criteo")
     values = [-2, 0, 1, 2, 3, 100]
     expected = [-2, 0, 1, 2, 4, int(math.log(100) ** 2) + 3]
-    assert fids(feature, pa.array(values)) == [fid(3, i) for i in expected]
+    assert fids(feature, pa.array(values)) == [make_fid(3, i) for i in expected]
 
 
 def test_log2_buckets_keep_the_sign() -> None:
     feature = Bucketised("b", "x", 3, buckets="log2")
     values = [0, 1, 2, 3, 7, -3, 1e18]
-    assert fids(feature, pa.array(values)) == [fid(3, i) for i in (0, 1, 1, 2, 3, -2, 59)]
+    assert fids(feature, pa.array(values)) == [make_fid(3, i) for i in (0, 1, 1, 2, 3, -2, 59)]
 
 
 def test_bucketized_feature_rejects_non_numeric_values() -> None:
     feature = Bucketised("b", "x", 3, buckets="log2")
     extracted = extract(feature, pa.array(["x", "inf", "", "4"]))
     assert sorted(extracted.rejections) == [0, 1]
-    assert extracted.columns["b"].fids[2:].tolist() == [fid(3, None), fid(3, 2)]
+    assert extracted.columns["b"].fids[2:].tolist() == [make_fid(3, None), make_fid(3, 2)]
 
 
 def test_multi_valued_feature_drops_empty_values_and_keeps_duplicates() -> None:
@@ -178,7 +178,7 @@ def test_multi_valued_feature_drops_empty_values_and_keeps_duplicates() -> None:
     lists = pa.array([["a", "b"], [], None, [None, "b", "", "b"]])
     from_lists = extract(split, lists).columns["m"]
     fixed = extract(split, pa.array([["a", "b"], None], pa.list_(pa.string(), 2))).columns["m"]
-    expected = [fid(2, t) for t in ("a", "b", "b", "b")]
+    expected = [make_fid(2, t) for t in ("a", "b", "b", "b")]
     for column in (from_text, from_lists):
         assert column.fids.tolist() == expected
         assert column.offsets is not None
@@ -186,7 +186,7 @@ def test_multi_valued_feature_drops_empty_values_and_keeps_duplicates() -> None:
     assert fixed.offsets is not None
     assert fixed.offsets.tolist() == [0, 2, 2]
     integers = extract(split, pa.array([[1, None], [2]])).columns["m"]
-    assert integers.fids.tolist() == [fid(2, 1), fid(2, 2)]
+    assert integers.fids.tolist() == [make_fid(2, 1), make_fid(2, 2)]
     nothing = extract(split, pa.nulls(3)).columns["m"]
     assert nothing.offsets is not None
     assert nothing.offsets.tolist() == [0, 0, 0, 0]
@@ -199,11 +199,11 @@ def test_multi_valued_feature_wraps_scalars_and_splits_strings_in_lists() -> Non
         pa.array([["a|b"], ["c"]]),
     ):
         found = extract(MultiValued("m", "x", 2, separator="|"), column).columns["m"]
-        assert found.fids.tolist() == [fid(2, t) for t in ("a", "b", "c")]
+        assert found.fids.tolist() == [make_fid(2, t) for t in ("a", "b", "c")]
         assert found.offsets is not None
         assert found.offsets.tolist() == [0, 2, 3]
-    assert fids(MultiValued("m", "x", 2), pa.array([7, None])) == [fid(2, 7)]
-    assert fids(MultiValued("m", "x", 2), pa.array(["a|b"])) == [fid(2, "a|b")]
+    assert fids(MultiValued("m", "x", 2), pa.array([7, None])) == [make_fid(2, 7)]
+    assert fids(MultiValued("m", "x", 2), pa.array(["a|b"])) == [make_fid(2, "a|b")]
 
 
 def test_single_valued_feature_unwraps_one_value_and_rejects_several() -> None:
@@ -212,7 +212,7 @@ def test_single_valued_feature_unwraps_one_value_and_rejects_several() -> None:
     assert reasons(extracted) == {
         1: "feature 'c': 'x' holds several values where one is needed; a multi_valued feature takes them"
     }
-    expected = [fid(1, "a"), fid(1, None), fid(1, None)]
+    expected = [make_fid(1, "a"), make_fid(1, None), make_fid(1, None)]
     assert extracted.columns["c"].fids[[0, 2, 3]].tolist() == expected
     assert extract(Numeric("n", "x"), pa.array([[2.5]])).dense.tolist() == [[2.5]]
 
@@ -238,7 +238,7 @@ def test_undecodable_bytes_reject_their_row() -> None:
         assert reasons(extracted) == {
             1: "feature 'c': 'x' is bytes that are not UTF-8, an object, or a date beyond the year 9999"
         }
-        assert extracted.columns["c"].fids[0] == fid(1, "a")
+        assert extracted.columns["c"].fids[0] == make_fid(1, "a")
 
 
 def test_missing_value_markers_are_configurable() -> None:
@@ -246,8 +246,8 @@ def test_missing_value_markers_are_configurable() -> None:
     numbers = pa.array([-1, 7])
     features = (Categorical("c", "x", 1), Numeric("n", "x", missing=0.5))
     usual = FeatureSpec(features[:1]).extract(pa.record_batch({"x": column}), np.zeros(5, np.int64))
-    assert usual.columns["c"].fids.tolist() == [fid(1, v) for v in ("NA", None, -1, 7, -1)]
-    chosen = FeatureSpec(features, MissingTexts(("NA", "-1", "null"), ()))
+    assert usual.columns["c"].fids.tolist() == [make_fid(1, v) for v in ("NA", None, -1, 7, -1)]
+    chosen = FeatureSpec(features, MissingStrings(("NA", "-1", "null"), ()))
     for given, expected in (
         (column, [None, None, None, 7, None]),
         (numbers, [None, 7]),
@@ -255,17 +255,17 @@ def test_missing_value_markers_are_configurable() -> None:
     ):
         found = chosen.extract(pa.record_batch({"x": given}), np.zeros(len(given), np.int64))
         assert not found.rejections
-        assert found.columns["c"].fids.tolist() == [fid(1, value) for value in expected]
+        assert found.columns["c"].fids.tolist() == [make_fid(1, value) for value in expected]
         assert found.dense[:, 0].tolist() == [0.5 if v is None else v for v in expected]
     assert chosen.fingerprint() != FeatureSpec(features).fingerprint()
 
 
 def test_time_features_start_the_week_on_monday_and_apply_the_offset() -> None:
     monday_23h = 1_704_150_000_000_000  # 2024-01-01 23:00 UTC
-    assert fids(HourOfDay("h", 1), pa.array([1]), monday_23h) == [fid(1, 23)]
-    assert fids(DayOfWeek("d", 1), pa.array([1]), monday_23h) == [fid(1, 0)]
-    assert fids(HourOfDay("h", 1, 2.0), pa.array([1]), monday_23h) == [fid(1, 1)]
-    assert fids(DayOfWeek("d", 1, 2.0), pa.array([1]), monday_23h) == [fid(1, 1)]
+    assert fids(HourOfDay("h", 1), pa.array([1]), monday_23h) == [make_fid(1, 23)]
+    assert fids(DayOfWeek("d", 1), pa.array([1]), monday_23h) == [make_fid(1, 0)]
+    assert fids(HourOfDay("h", 1, 2.0), pa.array([1]), monday_23h) == [make_fid(1, 1)]
+    assert fids(DayOfWeek("d", 1, 2.0), pa.array([1]), monday_23h) == [make_fid(1, 1)]
 
 
 def test_crosses_depend_on_the_order_and_on_every_member() -> None:
@@ -360,6 +360,6 @@ def test_computed_column_gets_a_shared_string_per_row_without_copies() -> None:
     column = ComputedColumn("joined", joined, {"price": "number", "text": "text"})
     batch = pa.RecordBatch.from_pydict({"price": [1.0, 2.0, 3.0]})
     shared = pa.RecordBatch.from_pydict({"text": ["x" * 1_000]})
-    found, _ = with_computed([column], batch, shared)
+    found, _ = add_computed_columns([column], batch, shared)
     assert found.column("joined").to_pylist() == [1_001.0, 1_002.0, 1_003.0]
     assert len({id(text) for text in given[0]}) == 1

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.features import FidField
-from trilith.model.features.flatten import flatten
+from trilith.model.features.flatten import flatten_fids
 
 POOLINGS = [None, "sum", "mean"]
 
@@ -38,7 +38,7 @@ def test_flattening_equals_a_loop_over_examples_and_fields(
     size: int, poolings: list[str | None], seed: int
 ) -> None:
     batch, fields = batch_of(size, poolings, seed)
-    fids, offsets, _, values = flatten(batch, fields)
+    fids, offsets, _, values = flatten_fids(batch, fields)
     expected_fids: list[int] = []
     expected_values: list[float] = []
     expected_offsets = [0]

@@ -8,14 +8,14 @@ import pytest
 
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.assembly.label_delay import LabelDelay
-from trilith.model.columns.missing import MissingTexts
+from trilith.model.columns.missing import MissingStrings
 
 
-def us(text):
+def parse_time_us(text):
     return np.array([text], "M8[us]").astype(np.int64)
 
 
-SHOWN = us("2026-03-01T10:20:30.5")
+SHOWN = parse_time_us("2026-03-01T10:20:30.5")
 
 
 @pytest.mark.parametrize(
@@ -34,14 +34,16 @@ SHOWN = us("2026-03-01T10:20:30.5")
 )
 def test_label_time_truncated_to_before_its_event_is_rounded_up(known, zone, arrives):
     delay = LabelDelay(None, EventTimeSpec("known", zone=zone))
-    found, reasons = delay.arrivals(pa.record_batch({"known": [known]}), SHOWN)
+    found, reasons = delay.arrival_times(pa.record_batch({"known": [known]}), SHOWN)
     assert bool(reasons) == (arrives is None)
-    assert reasons or found == us(arrives)
+    assert reasons or found == parse_time_us(arrives)
 
 
 @pytest.mark.parametrize("marker", [-1, 0, "never", "1970-01-01", "2099-12-31", "9999-12-31"])
 def test_missing_label_time_falls_back_to_the_fixed_delay(marker):
-    keys = EventTimeSpec("known"), MissingTexts((str(marker),), ())
+    keys = EventTimeSpec("known"), MissingStrings((str(marker),), ())
     columns = pa.record_batch({"known": [marker]})
-    assert LabelDelay(7, *keys).arrivals(columns, SHOWN) == (SHOWN + 7, {})
-    assert LabelDelay(None, *keys).arrivals(columns, SHOWN)[1] == {0: "label.known_at is missing"}
+    assert LabelDelay(7, *keys).arrival_times(columns, SHOWN) == (SHOWN + 7, {})
+    assert LabelDelay(None, *keys).arrival_times(columns, SHOWN)[1] == {
+        0: "label.known_at is missing"
+    }

@@ -15,7 +15,7 @@ from trilith.model.loss import LOSSES
 LOSS, NAME = LOSSES["squared"], extremes_name()
 
 
-def limited(labels, size=256):
+def clipped_labels(labels, size=256):
     """Return the labels that training gets from a stream."""
     dense = {
         NAME: np.zeros(extremes_shapes(LOSS)[NAME].shape, np.float32),
@@ -35,7 +35,7 @@ def limited(labels, size=256):
 def test_outliers_are_clipped_to_the_nearest_other_label():
     labels = np.arange(1_000.0) % 10
     labels[[3, 500, 501]] = 1e9, -1e9, 1e5
-    found = limited(labels)
+    found = clipped_labels(labels)
     assert found[[3, 500, 501]].tolist() == [9, 0, 9]
     assert (found != labels).sum() == 3
 
@@ -44,23 +44,23 @@ def test_outliers_are_clipped_to_the_nearest_other_label():
 def test_normal_labels_are_not_clipped(size):
     for seed in range(10):
         labels = np.random.default_rng(seed).normal(50, 3, 300).astype(np.float32)
-        assert (limited(labels, size) == labels).all()
+        assert (clipped_labels(labels, size) == labels).all()
 
 
 @pytest.mark.parametrize("share", [1, 0.05, 0.002])
 def test_long_tail_keeps_its_mean_even_if_most_labels_are_zero(share):
     random = np.random.default_rng(0)
     labels = random.lognormal(3, 1, 100_000) * (random.random(100_000) < share)
-    assert limited(labels).mean() == pytest.approx(labels.mean(), rel=0.04)
+    assert clipped_labels(labels).mean() == pytest.approx(labels.mean(), rel=0.04)
 
 
 def test_lasting_change_of_scale_is_followed_within_seven_labels():
     labels = np.random.default_rng(0).uniform(1, 2, 400).astype(np.float32)
     labels[300:] *= 1e4
-    assert np.flatnonzero(limited(labels, 1) != labels).tolist() == [*range(300, 306)]
+    assert np.flatnonzero(clipped_labels(labels, 1) != labels).tolist() == [*range(300, 306)]
 
 
 def test_old_outliers_are_forgotten():
     labels = np.arange(1_200_000.0) % 10
     labels[:20] = labels[-1] = 1e9
-    assert limited(labels, 50_000)[-1] == 9
+    assert clipped_labels(labels, 50_000)[-1] == 9

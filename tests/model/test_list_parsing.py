@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilith.model.assembly.explode import ExplodeSpec
-from trilith.model.columns.list_parsing import listed
+from trilith.model.columns.list_parsing import parse_bracketed_list
 from trilith.model.features import FeatureSpec, MultiValued
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def test_an_empty_list_has_no_ids(text: str) -> None:
     "text", ["[HD] film", "(none)", "(5)", "[sale]|[new]", "a [b]", "{x} of {y}", "5", "New York"]
 )
 def test_non_list_string_is_left_unchanged(text: str) -> None:
-    assert listed(text, None) == (text,)
+    assert parse_bracketed_list(text, None) == (text,)
     assert ids(pa.array([text]), None) == ids(pa.array([text, "x"]), None)[:1]
 
 
@@ -93,7 +93,7 @@ def test_truncated_list_rejects_its_record(text: str) -> None:
 )
 def test_json_and_python_string_lists_round_trip(texts: list[str]) -> None:
     for written in (json.dumps(texts), json.dumps(texts, ensure_ascii=False), str(texts)):
-        assert listed(written, None) == texts
+        assert parse_bracketed_list(written, None) == texts
 
 
 def test_explode_accepts_lists_encoded_as_strings() -> None:

@@ -42,7 +42,7 @@ def test_fake_negative_weighted_gradient_is_zero_at_the_true_rate() -> None:
         logits = logits.astype(np.float32)
         found = loss.predictions(logits)
         for_positive, for_negative = (
-            loss.errors(logits, found, np.full(3, label, np.float32)) for label in (1, 0)
+            loss.logit_gradients(logits, found, np.full(3, label, np.float32)) for label in (1, 0)
         )
         slope = p * for_positive + for_negative
         assert abs(slope[1]) < 1e-6
@@ -73,7 +73,7 @@ def test_errors_equal_the_gradient_of_the_likelihood(name: str) -> None:
     for label in (0.0, 0.5, 7.0):
         labels = np.full(len(z), label)
         slope = (of(z + 1e-5, labels) - of(z - 1e-5, labels)) / 2e-5
-        found = loss.errors(logits, loss.predictions(logits), labels.astype(np.float32))
+        found = loss.logit_gradients(logits, loss.predictions(logits), labels.astype(np.float32))
         np.testing.assert_allclose(found, slope, rtol=1e-4, atol=1e-4)
 
 
@@ -83,12 +83,12 @@ def test_zero_score_predicts_the_mean_label(name: str) -> None:
     loss = LOSSES[name]
     labels = np.array([1, 2, 6], np.float32)
     nothing = np.zeros(3, np.float32)
-    assert not loss.by_score(labels, nothing).any()
-    known = loss.observed(labels, None, nothing, nothing)
+    assert not loss.score_gradients(labels, nothing).any()
+    known = loss.label_stats(labels, None, nothing, nothing)
     assert known[:2].tolist() == [3, 3]
     logits = loss.logits(np.zeros(2, np.float32), known)
     np.testing.assert_allclose(loss.predictions(logits), 3, rtol=1e-6)
-    assert loss.by_score(np.ones(1, np.float32), known) > 0
+    assert loss.score_gradients(np.ones(1, np.float32), known) > 0
 
 
 def test_extreme_label_keeps_label_statistics_within_push_limits() -> None:
@@ -96,6 +96,6 @@ def test_extreme_label_keeps_label_statistics_within_push_limits() -> None:
         if loss.of_numbers:
             labels = np.ones(256, np.float32)
             labels[7] = loss.largest_label
-            known = np.zeros(loss.known_shape().shape, np.float32)
-            found = loss.observed(labels, None, np.zeros(256, np.float32), known)
+            known = np.zeros(loss.label_stats_shape().shape, np.float32)
+            found = loss.label_stats(labels, None, np.zeros(256, np.float32), known)
             check_push({}, {loss.variable: found})

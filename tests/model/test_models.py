@@ -7,7 +7,7 @@ from contextlib import nullcontext
 import numpy as np
 import pytest
 
-from tests.model.cases import LAYOUTS, MODELS, case, flat, some_examples
+from tests.model.cases import LAYOUTS, MODELS, case, flat, slice_examples
 from tests.model.references import example_batch, random_inputs
 from trilith.model.errors import BackwardBeforeForwardError, ModelOptionsError, UnknownModelError
 from trilith.model.features import FeatureLayout
@@ -69,7 +69,7 @@ def test_deepfm_gradients_match_between_whole_and_split_batches(layout: str) -> 
     for found, backward in ((whole, "backward"), (layers, "backward_layers")):
         parts = []
         for begin in range(0, 600, 60):
-            part = some_examples(inputs, begin, begin + 60)
+            part = slice_examples(inputs, begin, begin + 60)
             np.testing.assert_allclose(deep.forward(part), logits[begin : begin + 60], atol=1e-5)
             parts.append(flat(getattr(deep, backward)(dlogits[begin : begin + 60])))
         assert found.keys() == parts[0].keys()
@@ -110,7 +110,7 @@ def test_single_example_result_matches_its_row_in_a_batch(model: str, layout: st
     built, inputs, _ = case(model, layout)
     together = built.forward(inputs)
     for i in range(inputs.batch.size):
-        alone = built.forward(some_examples(inputs, i, i + 1))
+        alone = built.forward(slice_examples(inputs, i, i + 1))
         np.testing.assert_allclose(alone, together[i : i + 1], rtol=1e-5, atol=1e-6)
 
 

@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 LAYOUT = FeatureLayout((), ("x", "raw"), ("x",))
 
 
-def learned(batches: list[F32], layout: FeatureLayout = LAYOUT) -> tuple[Normaliser, DenseStore]:
+def fit_normalizer(
+    batches: list[F32], layout: FeatureLayout = LAYOUT
+) -> tuple[Normaliser, DenseStore]:
     """A normaliser, and the variables after these batches (float32[n, k] each)."""
     normaliser = Normaliser(PipelineSpec(layout))
     specs = [
@@ -37,7 +39,7 @@ def learned(batches: list[F32], layout: FeatureLayout = LAYOUT) -> tuple[Normali
     store = DenseStore(specs, seed=1)
     for batch in batches:
         gradient = {}
-        normaliser.apply(batch, store.values(), gradient)
+        normaliser.apply(batch, store.copy_weights(), gradient)
         store.check(gradient)
         store.apply(gradient)
     return normaliser, store
@@ -46,8 +48,8 @@ def learned(batches: list[F32], layout: FeatureLayout = LAYOUT) -> tuple[Normali
 def scores_of(x: F64, batch_size: int = 64) -> F64:
     """The scores of a column once it has been seen in batches."""
     dense = np.stack([x, x], axis=1).astype(np.float32)
-    normaliser, store = learned(np.split(dense, range(batch_size, len(dense), batch_size)))
-    return normaliser.apply(dense, store.values(), None)[:, 0].astype(np.float64)
+    normaliser, store = fit_normalizer(np.split(dense, range(batch_size, len(dense), batch_size)))
+    return normaliser.apply(dense, store.copy_weights(), None)[:, 0].astype(np.float64)
 
 
 def normal(seed: int = 1, n: int = 20_000) -> F64:
@@ -107,9 +109,11 @@ def test_a_column_without_quantiles_is_scored_by_its_own_batch() -> None:
     layout = FeatureLayout((), ("known", "new", "absent"), ("known", "new", "absent"))
     z = normal(n=256)
     absent = np.full(256, np.nan)
-    normaliser, store = learned([np.stack([z, absent, absent], axis=1).astype(np.float32)], layout)
+    normaliser, store = fit_normalizer(
+        [np.stack([z, absent, absent], axis=1).astype(np.float32)], layout
+    )
     batch = np.stack([z + 100, z + 100, absent], axis=1).astype(np.float32)
-    found = normaliser.apply(batch, store.values(), {})
+    found = normaliser.apply(batch, store.copy_weights(), {})
     assert (found[:, 0] > 2.3).all()
     assert np.corrcoef(found[:, 1], z)[0, 1] > 0.99
     assert not found[:, 2].any()
@@ -120,25 +124,25 @@ def test_missing_value_scores_zero_and_does_not_update_quantiles() -> None:
     dense = np.stack([x, x], axis=1)
     gaps = dense.copy()
     gaps[::2, 0] = np.nan
-    normaliser, store = learned([gaps])
-    found = normaliser.apply(gaps, store.values(), None)
+    normaliser, store = fit_normalizer([gaps])
+    found = normaliser.apply(gaps, store.copy_weights(), None)
     assert (found[::2, 0] == 0).all()
-    _, other = learned([dense[1::2]])
-    np.testing.assert_array_equal(store.values()[QUANTILES], other.values()[QUANTILES])
+    _, other = fit_normalizer([dense[1::2]])
+    np.testing.assert_array_equal(store.copy_weights()[QUANTILES], other.copy_weights()[QUANTILES])
 
 
 def test_other_columns_are_unchanged() -> None:
     dense = np.ones((10, 2), np.float32) * 7
-    normaliser, store = learned([dense])
-    assert (normaliser.apply(dense, store.values(), None)[:, 1] == 7).all()
+    normaliser, store = fit_normalizer([dense])
+    assert (normaliser.apply(dense, store.copy_weights(), None)[:, 1] == 7).all()
 
 
 def test_training_and_inference_give_the_same_logits() -> None:
     """The same numbers and variables give the same logits, to the bit."""
     model = pipeline_of(build_model("logistic", LAYOUT, {}), LAYOUT, None)
-    _, store = learned([normal(4, 200).reshape(100, 2).astype(np.float32)])
+    _, store = fit_normalizer([normal(4, 200).reshape(100, 2).astype(np.float32)])
     dense = {
-        **store.values(),
+        **store.copy_weights(),
         "linear": np.array([0.1, 0.5, -0.2], np.float32),
         BASE_RATE: np.array([100, 0.01], np.float32),
     }

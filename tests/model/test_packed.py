@@ -4,9 +4,15 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.ingest.arrow import concatenated
-from trilith.ingest.sources.stored_columns import Selection, column_names
-from trilith.model.columns.packed import members_of, pack, packed_name, unpack, unpacked
+from trilith.ingest.arrow import concat_batches
+from trilith.ingest.sources.stored_columns import ColumnSelector, column_names
+from trilith.model.columns.packed import (
+    pack_column,
+    packed_members,
+    packed_name,
+    unpack_column,
+    unpack_columns,
+)
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.features.statistic import CounterKey, Statistic
 from trilith.model.features.statistics import Statistics
@@ -18,7 +24,9 @@ NAN = np.nan
 
 def logged(inputs, values, **others):
     packed = {
-        packed_name([statistic.name for statistic in inputs]): pack(np.array(values, np.float32))
+        packed_name([statistic.name for statistic in inputs]): pack_column(
+            np.array(values, np.float32)
+        )
     }
     return pa.record_batch({"item": [1] * len(values), **packed, **others})
 
@@ -26,14 +34,16 @@ def logged(inputs, values, **others):
 def extracted(inputs, *batches):
     statistics = Statistics((KEY,), inputs, ("click",), (60, 600, 3_600))
     spec = FeatureSpec((Categorical("item", "item", 1), *inputs), enrichers=(statistics,))
-    records = concatenated(list(map(Selection([*spec.columns, *spec.logged]), batches)))
+    records = concat_batches(
+        list(map(ColumnSelector([*spec.columns, *spec.logged_column_names]), batches))
+    )
     return spec.extract(records, np.zeros(records.num_rows, np.int64))
 
 
 def test_values_keep_their_bits_through_slices_and_nulls():
     values = np.random.default_rng(0).integers(0, 1 << 32, (9, 3), np.uint32).view(np.float32)
     rows = pa.array([8, None, 2, 3, None, 0])
-    found, is_valid = unpack(pack(values).take(rows).slice(1), 3)
+    found, is_valid = unpack_column(pack_column(values).take(rows).slice(1), 3)
     assert is_valid.tolist() == [False, True, True, False, True]
     assert found.tobytes() == values[[2, 3, 0]].tobytes()
 
@@ -47,21 +57,26 @@ def test_model_reads_its_statistics_from_any_packed_layout_or_named_columns():
 
 
 def test_model_prefers_its_own_column_over_another_served_models():
-    other = {packed_name([B.name, C.name]): pack(np.array([[8, 9]], np.float32))}
+    other = {packed_name([B.name, C.name]): pack_column(np.array([[8, 9]], np.float32))}
     assert extracted((A, B), logged([A, B], [[1, 2]], **other)).dense.tolist() == [[1, 2]]
 
 
 def test_a_job_selects_one_column_for_all_its_statistics():
     records = logged([A, B], [[1, 2]], other=[0])
     name = records.schema.names[1]
-    assert Selection(["item", name, A.name, B.name])(records).schema.names == ["item", name]
+    assert ColumnSelector(["item", name, A.name, B.name])(records).schema.names == ["item", name]
 
 
 def test_a_statistic_can_be_selected_and_listed_by_name():
-    records = concatenated([logged([A, B], [[1, 2]]), logged([B], [[3]]), logged([C], [[4]])])
-    assert Selection([B.name])(records).to_pydict() == {B.name: [2, 3, None]}
+    records = concat_batches([logged([A, B], [[1, 2]]), logged([B], [[3]]), logged([C], [[4]])])
+    assert ColumnSelector([B.name])(records).to_pydict() == {B.name: [2, 3, None]}
     assert set(column_names(records.schema)) == {"item", A.name, B.name, C.name}
-    assert unpacked(records).to_pylist()[1] == {"item": 1, A.name: None, B.name: 3, C.name: None}
+    assert unpack_columns(records).to_pylist()[1] == {
+        "item": 1,
+        A.name: None,
+        B.name: 3,
+        C.name: None,
+    }
 
 
 @pytest.mark.parametrize("value", [b"short", np.float32([1, np.inf]).tobytes(), "eight ch", 3])
@@ -76,4 +91,4 @@ def test_a_damaged_value_is_rejected(value):
 
 @pytest.mark.parametrize("name", ["item", "statistics as served ", "statistics as served [1]"])
 def test_other_columns_are_not_packed(name):
-    assert members_of(name) == ()
+    assert packed_members(name) == ()

@@ -20,11 +20,11 @@ from trilith.ps.block.block import DenseDelta
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.shard.spec import ShardSpec
-from trilith.ps.store.compatibility import differences
+from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.dense_fit import DenseFit, PartNames
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.stream import Span
-from trilith.worker.step import step_of
+from trilith.worker.step import compute_step
 
 SPEC = FeatureSpec((Categorical("item", "item", 1), Categorical("device", "device", 2)))
 PHONE, WEB, OTHER = (2 << 48 | number for number in (3, 5, 9))
@@ -49,10 +49,10 @@ def test_segment_keeps_its_state_when_other_segments_change() -> None:
 
     before, now = shard(PHONE, WEB), shard(WEB, OTHER)
     learned = np.arange(15, dtype=np.float32).reshape(3, 5)
-    fit = DenseFit(describe([before]), [now], PartNames(None, None, ()))
+    fit = DenseFit(describe_model([before]), [now], PartNames(None, None, ()))
     found = fit(SCALING, DenseDelta(learned, np.zeros(0, np.float32))).weights
     np.testing.assert_array_equal(found, [learned[0], learned[2], np.zeros(5)])
-    assert not differences(describe([before]), describe([now]))
+    assert not find_incompatibilities(describe_model([before]), describe_model([now]))
 
 
 @pytest.mark.parametrize("sampling", [None, NegativeSampling(0.2)])
@@ -76,19 +76,19 @@ def test_each_segment_is_calibrated(sampling: NegativeSampling | None) -> None:
         if sampling is not None:
             kept = (labels > 0) | (rng.uniform(size=1_000) < sampling.rate)
             devices = [device for device, is_kept in zip(devices, kept, strict=True) if is_kept]
-            labels, logits = labels[kept], logits[kept] - np.float32(sampling.shift)
+            labels, logits = labels[kept], logits[kept] - np.float32(sampling.logit_shift)
         batch = batch_of(devices, labels)
         if sampling is not None:
             batch = Batch(
                 **{**{f: getattr(batch, f) for f in batch.__slots__}, "sampling": sampling}
             )
-        known = store.values()[SCALING]
-        store.apply({SCALING: SCALING_BY_DEVICE.observed(batch, logits, known)})
+        known = store.copy_weights()[SCALING]
+        store.apply({SCALING: SCALING_BY_DEVICE.batch_update(batch, logits, known)})
     devices, logits, probabilities = draw(30_000)
     batch = batch_of(devices)
     found = sigmoid(
-        SCALING_BY_DEVICE.corrected(
-            logits, SCALING_BY_DEVICE.segments(batch), store.values()[SCALING]
+        SCALING_BY_DEVICE.apply_correction(
+            logits, SCALING_BY_DEVICE.segments(batch), store.copy_weights()[SCALING]
         )
     )
     for device in truth:
@@ -124,7 +124,7 @@ def test_candidates_are_scaled_like_examples(devices: list[int]) -> None:
         np.zeros((3, 0), np.float32),
         dense,
     )
-    inputs: Inputs = candidates.inputs()
+    inputs: Inputs = candidates.to_inputs()
     np.testing.assert_allclose(
         model.forward_candidates(candidates), model.forward(inputs), rtol=1e-5
     )
@@ -142,7 +142,9 @@ def test_a_batch_with_an_outlier_gets_calibrated_predictions() -> None:
     lookups = LookupBuilder(layout.tables).build(batch)
     rows = {table: np.zeros((len(lookup.fids), 1), np.float32) for table, lookup in lookups.items()}
     offset = np.array([[100, np.log(4), 0, 1, 0]], np.float32)
-    step = step_of(model, batch, lookups, rows, {"linear": np.float32([0, 1]), SCALING: offset})
+    step = compute_step(
+        model, batch, lookups, rows, {"linear": np.float32([0, 1]), SCALING: offset}
+    )
     assert step.spoilers.tolist() == [1]
     assert step.probabilities == pytest.approx([0.8] * 4)
     # Only the other three examples count as evidence.

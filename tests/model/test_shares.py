@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.model.kernels.shares import add_shares, sum_shares
+from trilith.model.kernels.shares import sum_field_vectors, sum_field_vectors_gradient
 
 
 def test_add_shares_and_sum_shares_match_numpy() -> None:
@@ -14,11 +14,11 @@ def test_add_shares_and_sum_shares_match_numpy() -> None:
         places = rng.integers(0, u, (fields, n))
         out = rng.normal(size=(n, width)).astype(np.float32)
         expected = out + shares[places].sum(axis=0)
-        add_shares(shares.reshape(-1), places.reshape(-1), width, out.reshape(-1))
+        sum_field_vectors(shares.reshape(-1), places.reshape(-1), width, out.reshape(-1))
         np.testing.assert_allclose(out, expected, rtol=1e-5, atol=1e-5)
 
         sums = np.full((u, width), np.nan, np.float32)
         expected = np.zeros((u, width))
         np.add.at(expected, places, out)
-        sum_shares(out.reshape(-1), places.reshape(-1), width, sums.reshape(-1))
+        sum_field_vectors_gradient(out.reshape(-1), places.reshape(-1), width, sums.reshape(-1))
         np.testing.assert_allclose(sums, expected, rtol=1e-5, atol=1e-5)

@@ -11,7 +11,7 @@ from tests.model.cases import LAYOUTS, case
 from tests.model.pipelines import pipeline_of
 from trilith.model.explanation import explain
 from trilith.model.features import FeatureLayout
-from trilith.model.stages.tiers import BASE, base_update, number_of
+from trilith.model.stages.tiers import BASE, base_model_number, base_update
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.optimizers import RunningMean
@@ -44,20 +44,20 @@ class SomeBases:
         self.loaded = [FIRST]
         self._layout = FeatureLayout(layout.fields[:1])
 
-    def base(self, number: int) -> Ones:
+    def get_base_model(self, number: int) -> Ones:
         return Ones(number or self.loaded[-1], self._layout)
 
-    def newest(self) -> int:
+    def newest_number(self) -> int:
         return self.loaded[-1]
 
 
 def test_an_update_replaces_the_stored_version_exactly() -> None:
     store = DenseStore([DenseSpec(BASE, (4,), RunningMean(group=4, horizon=1.0))], seed=1)
-    assert number_of(store.values()[BASE]) == 0
+    assert base_model_number(store.copy_weights()[BASE]) == 0
     rng = np.random.default_rng(5)
     for number in [FIRST, SECOND, 1, (1 << 60) - 1, *rng.integers(1, 1 << 60, 200).tolist()]:
         store.apply({BASE: base_update(number)})
-        assert number_of(store.values()[BASE]) == number
+        assert base_model_number(store.copy_weights()[BASE]) == number
 
 
 def test_logits_add_up_and_a_push_switches_to_a_newer_base_model() -> None:
@@ -77,7 +77,9 @@ def test_logits_add_up_and_a_push_switches_to_a_newer_base_model() -> None:
         found = tiers.forward(replace(inputs, dense=dense))
         np.testing.assert_array_equal(found, alone + even * np.float32(WEIGHTS[expected]))
         named = tiers.backward(np.ones(50, np.float32)).dense.get(BASE)
-        assert (None if named is None else number_of(named)) == (None if at == newest else newest)
+        assert (None if named is None else base_model_number(named)) == (
+            None if at == newest else newest
+        )
 
 
 def test_an_explanation_includes_the_base_models_contributions() -> None:

@@ -22,7 +22,7 @@ HAS_TORCH = importlib.util.find_spec("torch") is not None
 needs_torch = pytest.mark.skipif(not HAS_TORCH, reason="the extra torch is not installed")
 
 
-def a_module(outputs: int = 1) -> Any:
+def make_module(outputs: int = 1) -> Any:
     torch = importlib.import_module("torch")
 
     class Net(torch.nn.Module):  # type: ignore[misc, name-defined]
@@ -41,7 +41,7 @@ def a_module(outputs: int = 1) -> Any:
 
 @needs_torch
 def test_gradients_match_central_differences_of_the_module_logits() -> None:
-    model = TorchModel(LAYOUT, 4, a_module(), init_scale=0.3)
+    model = TorchModel(LAYOUT, 4, make_module(), init_scale=0.3)
     batch = example_batch(np.random.default_rng(1), LAYOUT, 6)
     inputs = random_inputs(np.random.default_rng(2), model, LAYOUT, batch)
     dlogits = np.random.default_rng(3).normal(size=6).astype(np.float32)
@@ -68,7 +68,7 @@ def test_gradients_match_central_differences_of_the_module_logits() -> None:
 
 @needs_torch
 def test_module_parameters_become_dense_variables() -> None:
-    shapes = TorchModel(LAYOUT, 4, a_module(), init_scale=0.3).dense_shapes()
+    shapes = TorchModel(LAYOUT, 4, make_module(), init_scale=0.3).dense_shapes()
     assert {name: s.shape for name, s in shapes.items()} == {
         "unused": (3,),
         "hidden.weight": (5, 14),
@@ -85,7 +85,7 @@ def test_modules_with_buffers_or_a_wrong_output_are_rejected() -> None:
     torch = importlib.import_module("torch")
     with pytest.raises(ModelOptionsError, match="buffers"):
         TorchModel(LAYOUT, 4, torch.nn.BatchNorm1d(3), init_scale=0.3)
-    model = TorchModel(LAYOUT, 4, a_module(outputs=2), init_scale=0.3)
+    model = TorchModel(LAYOUT, 4, make_module(outputs=2), init_scale=0.3)
     batch = example_batch(np.random.default_rng(1), LAYOUT, 6)
     inputs = random_inputs(np.random.default_rng(2), model, LAYOUT, batch)
     with pytest.raises(ModelOptionsError, match=r"have shape \(6, 2\)"):

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.model.columns.zones import zone_named
+from trilith.model.columns.zones import load_zone
 from trilith.model.errors import FeatureError
 from trilith.model.features import DayOfWeek, HourOfDay
 from trilith.model.features.rows import InputRows
@@ -33,14 +33,14 @@ SECOND_US = 1_000_000
     times_s=st.lists(st.integers(0, (1 << 32) - 1), min_size=1, max_size=20),
 )
 def test_local_time_conversion_matches_zoneinfo(name: str, times_s: list[int]) -> None:
-    zone, there = zone_named(name), ZoneInfo(name)
+    zone, there = load_zone(name), ZoneInfo(name)
     local = [datetime.fromtimestamp(time, there).replace(tzinfo=None) for time in times_s]
     seconds = [round((when - datetime(1970, 1, 1)).total_seconds()) for when in local]  # noqa: DTZ001
-    shown = zone.local_us(np.array(times_s) * SECOND_US)
+    shown = zone.to_local_us(np.array(times_s) * SECOND_US)
     assert shown.tolist() == [second * SECOND_US for second in seconds]
     # An hour that clocks repeat is its first run.
     back = [round(when.replace(tzinfo=there).timestamp()) * SECOND_US for when in local]
-    assert zone.times_us(shown).tolist() == back
+    assert zone.to_utc_us(shown).tolist() == back
 
 
 def ids(feature: HourOfDay | DayOfWeek, *moments: str) -> list[int]:

@@ -8,11 +8,11 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from tests.mutation.forks import Tests, collected, forked, warm_up
+from tests.mutation.forks import Tests, collect_and_run, run_in_fork, warm_up
 from tests.mutation.mutants import Mutant, imported_functions, random_mutants
 from tests.mutation.source import PACKAGES, ROOT
 from tests.mutation.trace import Trace, record
-from tests.mutation.verdicts import Verdict, confirmed, judge, judge_at_import
+from tests.mutation.verdicts import Verdict, judge, judge_and_confirm, judge_at_import
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,21 +47,23 @@ def judge_all(mutants: list[Mutant], limit_s: float) -> list[Verdict]:
         for mutant in mutants:
             if mutant.statement.function:
                 mutate = partial(mutant.patch_functions, functions[mutant.path])
-                verdict = confirmed(partial(judge, tests), chosen(trace, mutant), limit_s, mutate)
-                yield _printed(mutant, verdict)
+                verdict = judge_and_confirm(
+                    partial(judge, tests), chosen(trace, mutant), limit_s, mutate
+                )
+                yield _print_verdict(mutant, verdict)
 
-    verdicts = list(forked(lambda: collected(map(str, traced_files()), in_functions)))
+    verdicts = list(run_in_fork(lambda: collect_and_run(map(str, traced_files()), in_functions)))
     trace = Trace(traced_files())
     for mutant in mutants:
         if not mutant.statement.function:
-            verdict = confirmed(
+            verdict = judge_and_confirm(
                 judge_at_import, chosen(trace, mutant), limit_s, mutant.patch_import
             )
-            verdicts.append(_printed(mutant, verdict))
+            verdicts.append(_print_verdict(mutant, verdict))
     return verdicts
 
 
-def _printed(mutant: Mutant, verdict: Verdict) -> Verdict:
+def _print_verdict(mutant: Mutant, verdict: Verdict) -> Verdict:
     outcome = "caught" if verdict.test else "SURVIVED"
     print(f"{outcome} {mutant.path}:{mutant.line}: {verdict.detail}", flush=True)
     print(mutant.describe(), flush=True)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
 
-def forked(work: Callable[[], Iterable[Any]], timeout_s: float | None = None) -> Iterator[Any]:
+def run_in_fork(work: Callable[[], Iterable[Any]], timeout_s: float | None = None) -> Iterator[Any]:
     """Yield the results of `work`, which runs in a child process. They end early if the child dies.
 
     Raises TimeoutError if a result takes longer than `timeout_s`. The child's process group is always killed.
@@ -49,7 +49,7 @@ def forked(work: Callable[[], Iterable[Any]], timeout_s: float | None = None) ->
         os.waitpid(pid, 0)
 
 
-def collected(paths: Iterable[str], work: Callable[[Tests], Iterable[Any]]) -> list[Any]:
+def collect_and_run(paths: Iterable[str], work: Callable[[Tests], Iterable[Any]]) -> list[Any]:
     """Collect the tests in `paths`, and return the results of `work`, which runs in an empty directory."""
     results = []
 

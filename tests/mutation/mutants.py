@@ -102,7 +102,7 @@ def random_mutants(seed: int) -> Iterator[Mutant]:
     Every place is equally likely, however many replacements it has. Edits that do not compile are left out.
     """
     rng = random.Random(seed)  # noqa: S311
-    places = [place for path in module_paths() for place in places_in(path)]
+    places = [place for path in module_paths() for place in mutation_sites(path)]
     print(f"{len(places)} places can be mutated", flush=True)
     rng.shuffle(places)
     for place in places:
@@ -114,7 +114,7 @@ def random_mutants(seed: int) -> Iterator[Mutant]:
         yield mutant
 
 
-def places_in(path: str) -> list[list[Mutant]]:
+def mutation_sites(path: str) -> list[list[Mutant]]:
     """Return the mutants of a module outside its annotations, grouped by the code that they replace."""
     places = defaultdict(list)
     counts: dict[str, int] = defaultdict(int)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from coverage import Coverage
 
-from tests.mutation.forks import Tests, forked
+from tests.mutation.forks import Tests, run_in_fork
 from tests.mutation.source import PACKAGES, ROOT, Statement, module_paths, source_of, statements_of
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def record(tests: Tests) -> None:
     TRACES.mkdir(parents=True, exist_ok=True)
     for file, names in by_file.items():
         if not _trace_path(file).exists():
-            (trace,) = forked(partial(_trace, tests, names), _TIMEOUT_S)
+            (trace,) = run_in_fork(partial(_trace, tests, names), _TIMEOUT_S)
             _trace_path(file).write_text(json.dumps(trace))
             passed, cpu_s = len(trace["tests"]), sum(trace["tests"].values())
             print(f"traced {file}: {passed} of {len(names)} passed in {cpu_s:.1f} s", flush=True)

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from tests.mutation.forks import Tests, collected, forked
+from tests.mutation.forks import Tests, collect_and_run, run_in_fork
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -48,7 +48,7 @@ def judge(
 
     outcomes = {}
     try:
-        for name, outcome in forked(run, _HANG_S):
+        for name, outcome in run_in_fork(run, _HANG_S):
             outcomes[name] = outcome  # noqa: PERF403
     except TimeoutError:
         pass  # the last outcome says so
@@ -72,14 +72,14 @@ def judge_at_import(cpu_s: dict[str, float], limit_s: float, mutate: Callable[[]
 
     def run() -> list[Verdict]:
         mutate()
-        return collected(files, work)
+        return collect_and_run(files, work)
 
     if not files:
         return Verdict(None, "no test uses the module")
-    return next(iter(list(forked(run))), Verdict(next(iter(cpu_s)), "an import fails"))
+    return next(iter(list(run_in_fork(run))), Verdict(next(iter(cpu_s)), "an import fails"))
 
 
-def confirmed(
+def judge_and_confirm(
     judge_with: Callable[[dict[str, float], float, Callable[[], None]], Verdict],
     cpu_s: dict[str, float],
     limit_s: float,
@@ -93,4 +93,4 @@ def confirmed(
     if alone(mutate).test is not None and alone(lambda: None).test is None:
         return verdict
     others = {name: took_s for name, took_s in cpu_s.items() if name != verdict.test}
-    return confirmed(judge_with, others, limit_s, mutate)
+    return judge_and_confirm(judge_with, others, limit_s, mutate)

@@ -10,14 +10,14 @@ import pytest
 
 import trilith
 from tests.e2e.jobs import TORCH
-from tests.more import more
-from trilith.api.model_keys import job_of
+from tests.more import extra_cases
+from trilith.api.model_keys import job_from_keys
 from trilith.base.clock import ManualClock
 from trilith.ingest.sources.memory import MemorySource
 from trilith.job.opening import stream as opening
 from trilith.job.opening.stream import open_stream
-from trilith.job.planner import resolve
-from trilith.model.assembly.assemble import concatenated
+from trilith.job.planner import resolve_plan
+from trilith.model.assembly.assemble import concat_batches
 from trilith.worker.stream import counts as repeats
 from trilith.worker.stream.reader import StreamRequest
 
@@ -63,7 +63,7 @@ def error_of(model, rates):
         {"kind": "deepfm"},
         {"kind": "dcn"},
         BANDIT,
-        *more(
+        *extra_cases(
             [
                 {"kind": "fm", "calibration": {}},
                 {"kind": "fm", "grain": "batch"},
@@ -206,7 +206,9 @@ def test_restart_trains_on_each_example_once_and_never_before_its_day(tmp_path, 
     _, log = aggregated((5, 100))
     flipped = log.set_column(0, "ad", [log["ad"].to_numpy() + 100])
     pq.write_table(pa.concat_tables([daily(log, 0), daily(flipped, 1)]), tmp_path / "log.parquet")
-    plan = resolve(job_of(job_keys(tmp_path, event_time={"column": "at", "unit": "s"}), tmp_path))
+    plan = resolve_plan(
+        job_from_keys(job_keys(tmp_path, event_time={"column": "at", "unit": "s"}), tmp_path)
+    )
     [name] = plan.source.partitions()
 
     def trained(begin, end):
@@ -214,7 +216,7 @@ def test_restart_trains_on_each_example_once_and_never_before_its_day(tmp_path, 
         [(_, stream)] = open_stream(
             plan, ManualClock(0), StreamRequest([name], [{name: begin}], until=until)
         )
-        return concatenated([prepared.batch for prepared in stream])
+        return concat_batches([prepared.batch for prepared in stream])
 
     def examples(batch):
         ids = [column.fids for column in batch.columns.values()]
@@ -222,14 +224,14 @@ def test_restart_trains_on_each_example_once_and_never_before_its_day(tmp_path, 
 
     whole = trained(0, 576)
     assert whole.weights.sum() == pytest.approx(2 * log["n"].to_numpy().sum())
-    assert examples(concatenated([trained(0, 333), trained(333, 576)])) == examples(whole)
+    assert examples(concat_batches([trained(0, 333), trained(333, 576)])) == examples(whole)
     assert len(set(trained(0, 288).columns["ad"].fids)) == 16
 
 
 def test_restart_produces_the_same_batches(tmp_path):
     _, log = aggregated((5, 40))
     pq.write_table(daily(log, 0), tmp_path / "log.parquet")
-    plan = resolve(job_of(job_keys(tmp_path, train={"batch_size": 100}), tmp_path))
+    plan = resolve_plan(job_from_keys(job_keys(tmp_path, train={"batch_size": 100}), tmp_path))
     [name] = plan.source.partitions()
 
     def cuts(begin):
@@ -245,12 +247,12 @@ def test_skipped_records_do_not_reread_a_block_or_reset_event_time(tmp_path, mon
     _, log = aggregated((5, 40))
     pq.write_table(daily(log, 0), tmp_path / "log.parquet")
     keys = job_keys(tmp_path, train={"batch_size": 16}, event_time={"column": "at", "unit": "s"})
-    plan = resolve(job_of(keys, tmp_path))
+    plan = resolve_plan(job_from_keys(keys, tmp_path))
     [name] = plan.source.partitions()
-    monkeypatch.setattr(opening, "_read_again", read := Mock(wraps=opening._read_again))
+    monkeypatch.setattr(opening, "_reread_span", read := Mock(wraps=opening._reread_span))
     skips = {name: ((50, 100), (200, 288))}
     [(_, stream)] = open_stream(plan, ManualClock(0), StreamRequest([name], [{}], skips))
-    batch = concatenated([prepared.batch for prepared in stream])
+    batch = concat_batches([prepared.batch for prepared in stream])
     assert read.call_count == 1
     assert set(batch.event_ts_us) == {1_700_000_000 * 10**6}
     counts = daily(log, 0)["n"].to_numpy()

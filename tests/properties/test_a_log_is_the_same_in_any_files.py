@@ -19,7 +19,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.worker.command import opened
+from tests.worker.command import make_open_stream
 from tests.worker.learning import TABLE, LonelyWorker
 from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
 from trilith.ingest.sources.delimited import DelimitedReader
@@ -164,7 +164,7 @@ class Files:
 def learn(shard: Shard, folder: Path, kind: str, batches: int | None) -> None:
     """What a run learns from the folder: so many batches, or all there is."""
     source = FileSource(find_files(str(folder)), READERS[kind])
-    source.recognise(shard.positions())
+    source.match_partitions(shard.positions())
     worker = LonelyWorker(
         [shard],
         by_example=True,
@@ -173,7 +173,7 @@ def learn(shard: Shard, folder: Path, kind: str, batches: int | None) -> None:
         partitions=source.partitions(),
     )
     worker.read(
-        opened(source, EXAMPLES, batch_size=BATCH),
+        make_open_stream(source, EXAMPLES, batch_size=BATCH),
         lambda: "land" if worker.stream.batches == batches else None,
     )
 

@@ -16,7 +16,7 @@ import pytest
 
 from tests.ingest.joiner.reference import Action, Impression, examples_in, expected, records
 from tests.ingest.joiner.streams import ListSink
-from tests.more import more
+from tests.more import extra_cases
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.ingest.joiner import inputs
@@ -85,7 +85,7 @@ class World:
     def now_s(self) -> float:
         return self.clock.monotonic_s()
 
-    def pass_s(self, seconds: float, *, is_anybody_there: bool = True) -> None:
+    def advance_time(self, seconds: float, *, is_anybody_there: bool = True) -> None:
         """Let people do what they do meanwhile."""
         begin_us = self.clock.now_us()
         self.clock.advance_s(seconds)
@@ -106,7 +106,9 @@ class World:
         arrives_s = event.event_ts_us / S + float(self.rng.uniform(0, LATENESS_S - 2 * STEP_S))
         self.sent.append((arrives_s, stream, partition, event))
 
-    def hold_up(self, since_s: float, stream: Stream | None = None, partition: str = "") -> None:
+    def delay_records(
+        self, since_s: float, stream: Stream | None = None, partition: str = ""
+    ) -> None:
         """What should have come since then comes within the next seconds, in any order."""
         self.sent = [
             (
@@ -150,7 +152,7 @@ def catch_up(process: JoinerProcess, world: World) -> None:
         )
 
     while not is_done():
-        process.advance()
+        process.process_next_chunk()
         assert time.monotonic() < deadline_s
 
 
@@ -158,7 +160,7 @@ KINDS = ("process", "partition", "broker", "nobody")
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("run", [0, 1, *more(range(2, 12))])
+@pytest.mark.parametrize("run", [0, 1, *extra_cases(range(2, 12))])
 def test_a_pause_of_any_length_changes_no_example(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: int
 ) -> None:
@@ -182,32 +184,32 @@ def test_a_pause_of_any_length_changes_no_example(
     with JoinerProcess(plan, world.clock) as process:
         for what in rng.permutation(KINDS):
             for _ in range(int(rng.integers(1, 40))):
-                world.pass_s(STEP_S)
+                world.advance_time(STEP_S)
                 world.deliver()
                 catch_up(process, world)
             written = sum(batch.num_rows for batch in sink.batches)
             begin_s, length_s = world.now_s, float(rng.uniform(1, 120))
             if what == "process":  # and the service with it, so that senders have to try again
-                world.pass_s(length_s)
-                world.hold_up(begin_s)
+                world.advance_time(length_s)
+                world.delay_records(begin_s)
                 world.deliver()
                 for _ in range(int(rng.integers(5))):
-                    process.advance()
+                    process.process_next_chunk()
                 continue
             stream = (world.views, world.clicks)[rng.integers(2)]
             partition = str(rng.choice(list(stream.contents)))
             if what != "nobody":
                 stream.hung.add(partition)
             while world.now_s < begin_s + length_s:
-                world.pass_s(STEP_S, is_anybody_there=what != "nobody")
+                world.advance_time(STEP_S, is_anybody_there=what != "nobody")
                 if what == "broker":
-                    world.hold_up(begin_s, stream, partition)
+                    world.delay_records(begin_s, stream, partition)
                 world.deliver()
                 catch_up(process, world)
             stream.hung.clear()
         assert written > len(world.shown) / 4, f"seed {seed}"  # not all at the end
         world.views.is_over = world.clicks.is_over = True
-        while process.advance():
+        while process.process_next_chunk():
             pass
         process.commit()
     shown, acted = ([*chain(*stream.contents.values())] for stream in (world.views, world.clicks))

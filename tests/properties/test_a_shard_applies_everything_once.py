@@ -8,7 +8,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.ps.shards import make, make_push
+from tests.ps.shards import make_push, make_shard
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push, PushReceipt, RowGradients
 from trilith.ps.optimizers import Sgd
@@ -23,7 +23,7 @@ seeds = st.integers(0, 2**32 - 1)
 @settings(max_examples=40, deadline=None)
 def test_applying_a_push_twice_changes_nothing(seed: int, schedule: list[int]) -> None:
     """After every push, `back` pushes are sent once more, as a worker does that rewinds."""
-    once, again = make(), make()
+    once, again = make_shard(), make_shard()
     for step, back in enumerate(schedule):
         for begin in (step, *range(max(0, step - back), step + 1)):
             again.push(make_push(seed, begin, begin + 1))
@@ -37,7 +37,7 @@ def test_applying_blocks_in_order_reproduces_the_shard(
     seed: int, seals: list[bool], base_at: int
 ) -> None:
     """One reader from the first block, one from a base that was taken in the middle of an epoch."""
-    shard, from_start, from_base = make(), make(), make()
+    shard, from_start, from_base = make_shard(), make_shard(), make_shard()
     joined = False
     for step, seal in enumerate(seals):
         shard.push(make_push(seed, step, step + 1))
@@ -80,7 +80,7 @@ def total(seed: int, begin: int, end: int) -> Counter[int]:
     return sum((record(seed, offset) for offset in range(begin, end)), Counter())
 
 
-def work(client: RoutingClient, seed: int, batch_size: int, dies_at: int | None) -> None:
+def run_worker(client: RoutingClient, seed: int, batch_size: int, dies_at: int | None) -> None:
     """A worker from its start to its death, or to the end of the stream."""
     cuts = sorted({positions.get("p", 0) for positions in client.all_positions()})
     begin, number = cuts[0], 0
@@ -113,8 +113,8 @@ def test_weights_equal_occurrence_counts_despite_any_crash(
         [Dying(ShardSpec("m", (COUNT,), shard=number)) for number in range(shards)]
     )
     for batch_size, dies_at in lives:
-        work(client, seed, batch_size, dies_at)
-    work(client, seed, 7, None)
+        run_worker(client, seed, batch_size, dies_at)
+    run_worker(client, seed, 7, None)
     expected = total(seed, 0, RECORDS)
     fids = np.array(sorted(expected), dtype=np.uint64)
     weights = client.pull({"count": fids})["count"][:, 0]

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.ps.shards import SPEC, make, make_push
+from tests.ps.shards import SPEC, make_push, make_shard
 from trilith.base.errors import BlockGapError, ForeignBlockError, SpecError
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.block.block import Block, Cursor
@@ -26,24 +26,26 @@ seeds = st.integers(0, 2**32 - 1)
 steps = st.integers(1, 8)
 
 
-def through_bytes(block: Block) -> Block:
+def round_trip(block: Block) -> Block:
     """As it comes back from a store."""
     return decode_block(encode_block(block))
 
 
-def grown(seed: int, n_steps: int, *, begin: int = 0, shard: Shard | None = None) -> list[Block]:
+def train_blocks(
+    seed: int, n_steps: int, *, begin: int = 0, shard: Shard | None = None
+) -> list[Block]:
     """The blocks of a shard that learns n_steps pushes, an epoch each."""
-    shard = shard or make()
+    shard = shard or make_shard()
     blocks = []
     for step in range(begin, begin + n_steps):
         shard.push(make_push(seed, step, step + 1))
-        blocks.append(through_bytes(shard.seal(sealed_us=0)))
+        blocks.append(round_trip(shard.seal(sealed_us=0)))
     return blocks
 
 
 def restored(blocks: list[Block]) -> Shard:
     """A reader that has applied them all."""
-    shard = make()
+    shard = make_shard()
     for block in blocks:
         assert shard.apply(block)
     return shard
@@ -53,15 +55,15 @@ def rolled_back(present: Shard, blocks: list[Block]) -> Shard:
     """Roll a shard back to the state after these blocks."""
 
     def restore(row_filter):
-        shard, select = make(spec=present.spec), row_filter()
+        shard, select = make_shard(spec=present.spec), row_filter()
         for block in blocks:
             tables = {name: select(name, rows) for name, rows in block.tables.items()}
             shard.apply(replace(block, tables={n: t for n, t in tables.items() if t is not None}))
         return shard
 
     held = ConcurrentShard("test", present, 1, ShardServerLimits())
-    found, state = Comparison(held, restore), held.state_at(present.positions())
-    earlier = found.earlier()
+    found, state = Comparison(held, restore), held.change_token_at(present.positions())
+    earlier = found.load_earlier_state()
     held.roll_back(earlier, lambda: found.apply(earlier, lambda: None), 1, 0, state)
     return present
 
@@ -71,11 +73,11 @@ def rolled_back(present: Shard, blocks: list[Block]) -> Shard:
 def test_restored_shard_continues_like_an_uninterrupted_shard(
     seed: int, before: int, after: int, with_base: bool
 ) -> None:
-    original = make()
-    blocks = grown(seed, before, shard=original)
+    original = make_shard()
+    blocks = train_blocks(seed, before, shard=original)
     if with_base:
-        again = make()
-        assert again.apply(through_bytes(original.export(sealed_us=0)))
+        again = make_shard()
+        assert again.apply(round_trip(original.export(sealed_us=0)))
     else:
         again = restored(blocks)
     assert again.digest() == original.digest()
@@ -98,18 +100,18 @@ def test_restored_shard_continues_like_an_uninterrupted_shard(
 @settings(max_examples=40, deadline=None)
 def test_single_block_rolls_readers_back(seed: int, good: int, bad: int, clean: int) -> None:
     """Whoever stands where the shard stood is, one block later, where it went back to."""
-    present = make()
-    blocks = grown(seed, good + bad, shard=present)
+    present = make_shard()
+    blocks = train_blocks(seed, good + bad, shard=present)
     reader = restored(blocks)
     back = restored(blocks[:good])
     was = back.digest()
     back = rolled_back(present, blocks[:good])
-    difference = through_bytes(back.seal(sealed_us=0))
-    assert difference.follows == reader.cursor
+    difference = round_trip(back.seal(sealed_us=0))
+    assert difference.previous_cursor == reader.cursor
     assert difference.cursor == Cursor(reader.cursor.epoch + 1, 1)
     assert reader.apply(difference)
     assert reader.digest() == back.digest() == was
-    for block in grown(seed + 1, clean, begin=good, shard=back):
+    for block in train_blocks(seed + 1, clean, begin=good, shard=back):
         assert reader.apply(block)
     assert reader.digest() == back.digest()
 
@@ -137,21 +139,21 @@ def test_rollback_block_also_restores_the_readers_admission_filters(
     """The block has only those lines of filters that differ; base: of which epoch of the present the
     reader began with a base.
     """
-    present, reader, back = (make(spec=COUNTING) for _ in range(3))
+    present, reader, back = (make_shard(spec=COUNTING) for _ in range(3))
     blocks = []
     for step in range(good + bad):
         present.push(make_push(seed, step, step + 1))
-        blocks.append(through_bytes(present.seal(sealed_us=0)))
+        blocks.append(round_trip(present.seal(sealed_us=0)))
         if step == base:
-            reader = make(spec=COUNTING)
-            assert reader.apply(through_bytes(present.export(sealed_us=0)))
+            reader = make_shard(spec=COUNTING)
+            assert reader.apply(round_trip(present.export(sealed_us=0)))
         else:
             assert reader.apply(blocks[-1])
     for block in blocks[:good]:
         assert back.apply(block)
     was = back.digest()
     back = rolled_back(present, blocks[:good])
-    assert reader.apply(through_bytes(back.seal(sealed_us=0)))
+    assert reader.apply(round_trip(back.seal(sealed_us=0)))
     assert reader.digest() == back.digest() == was
     reader.promote(2)
     for step in range(good, good + clean):
@@ -162,8 +164,8 @@ def test_rollback_block_also_restores_the_readers_admission_filters(
 
 def test_a_promoted_standby_fences_the_shard_it_followed() -> None:
     log = BlockLog()
-    old, standby, reader = make(), make(), make()
-    for block in grown(1, 3, shard=old):
+    old, standby, reader = make_shard(), make_shard(), make_shard()
+    for block in train_blocks(1, 3, shard=old):
         log.append(block)
         standby.apply(block)
         reader.apply(block)
@@ -182,8 +184,8 @@ def test_a_promoted_standby_fences_the_shard_it_followed() -> None:
 
 
 def test_reader_ahead_of_a_promoted_standby_must_reload_a_base_snapshot() -> None:
-    old, standby, ahead = make(), make(), make()
-    blocks = grown(1, 4, shard=old)
+    old, standby, ahead = make_shard(), make_shard(), make_shard()
+    blocks = train_blocks(1, 4, shard=old)
     for block in blocks[:3]:
         standby.apply(block)
     for block in blocks:
@@ -201,19 +203,19 @@ def test_reader_ahead_of_a_promoted_standby_must_reload_a_base_snapshot() -> Non
 
 def test_epoch_numbering_continues_after_lost_epochs() -> None:
     """Epochs 3 and 4 were lost: the next is 5, and follows 2."""
-    shard = restored(grown(1, 2))
+    shard = restored(train_blocks(1, 2))
     shard.promote(1, epoch=4)
     block = shard.seal(sealed_us=0)
-    assert (block.cursor, block.follows) == (Cursor(5, 1), Cursor(2, 0))
+    assert (block.cursor, block.previous_cursor) == (Cursor(5, 1), Cursor(2, 0))
     again = shard.seal(sealed_us=0)
-    assert (again.cursor, again.follows) == (Cursor(6, 1), Cursor(5, 1))
-    reader = restored(grown(1, 1))
+    assert (again.cursor, again.previous_cursor) == (Cursor(6, 1), Cursor(5, 1))
+    reader = restored(train_blocks(1, 1))
     with pytest.raises((BlockGapError, ForeignBlockError)):
         reader.apply(block)
 
 
 def test_promotion_requires_a_higher_generation() -> None:
-    shard = make(generation=3)
+    shard = make_shard(generation=3)
     shard.seal(sealed_us=0)
     for wrong in (2, 3):
         with pytest.raises(SpecError, match="higher"):

@@ -18,7 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.model.columns.values import unified
+from trilith.model.columns.values import unify_types
 from trilith.model.features import Bucketised, Categorical, FeatureSpec, MultiValued, Numeric
 from trilith.model.features.rows import InputRows
 from trilith.model.labeling.labels import LabelSpec
@@ -53,7 +53,7 @@ class Meaning(NamedTuple):
     numbers: list[float | None]
 
 
-def meaning(column: Column) -> Meaning:
+def extracted_values(column: Column) -> Meaning:
     """The meaning of a column, each feature by itself."""
     batch = pa.record_batch({"x": column})
     parts: list[list[Any]] = []
@@ -80,10 +80,10 @@ def _read_csv(text: str) -> Column:
         column_types={"x": pa.string()}, strings_can_be_null=False, include_columns=["x"]
     )
     table = pyarrow.csv.read_csv(io.BytesIO(text.encode()), convert_options=kinds)
-    return _whole(table["x"])
+    return _concat_chunks(table["x"])
 
 
-def _whole(chunked: Any) -> Column:
+def _concat_chunks(chunked: Any) -> Column:
     column: Column = pa.concat_arrays(chunked.chunks)
     return column
 
@@ -105,7 +105,7 @@ def csv_by_arrow(values: Sequence[Any]) -> Column:
 def json_lines(values: Sequence[Any]) -> Column:
     """JSON, one value after another, joined as a reader joins chunks of different types."""
     read = [json.loads(json.dumps(v, default=str)) for v in values]
-    joined: Column = pa.concat_arrays(unified([_one(v) for v in read]))
+    joined: Column = pa.concat_arrays(unify_types([_one(v) for v in read]))
     return joined
 
 
@@ -125,7 +125,7 @@ def parquet(values: Sequence[Any]) -> Column:
     """A column that was in a Parquet file."""
     out = io.BytesIO()
     pq.write_table(_table(typed(values)), out)
-    return _whole(pq.read_table(io.BytesIO(out.getvalue()))["x"])
+    return _concat_chunks(pq.read_table(io.BytesIO(out.getvalue()))["x"])
 
 
 def dictionary(values: Sequence[Any]) -> Column:
@@ -164,7 +164,7 @@ def requests(values: Sequence[Any]) -> list[Column]:
     return found
 
 
-def _or_none(values: st.SearchStrategy[Any]) -> st.SearchStrategy[list[Any]]:
+def _nullable_lists(values: st.SearchStrategy[Any]) -> st.SearchStrategy[list[Any]]:
     """Lists of values of one type, some of them missing, and one that is not."""
     some = st.lists(st.one_of(values, st.none()), min_size=1, max_size=8)
     return st.tuples(some, values).map(lambda both: [*both[0], both[1]])
@@ -174,47 +174,47 @@ WORDS = st.text(st.characters(codec="utf-8", exclude_characters="\r\n\0"), min_s
 # Not so small or large that programs differ in whether they print an exponent.
 PLAIN_FLOATS = st.floats(1e-3, 1e15) | st.floats(-1e15, -1e-3)
 COLUMNS = st.one_of(
-    _or_none(st.integers(-(2**63), 2**63 - 1)),
-    _or_none(st.integers(0, 100)),
-    _or_none(st.integers(-100, 100).map(float)),
-    _or_none(PLAIN_FLOATS),
-    _or_none(st.booleans()),
-    _or_none(WORDS),
-    _or_none(st.dates(date(1971, 1, 1), date(2100, 1, 1))),
-    _or_none(st.integers(-999, 999).map(Decimal)),
+    _nullable_lists(st.integers(-(2**63), 2**63 - 1)),
+    _nullable_lists(st.integers(0, 100)),
+    _nullable_lists(st.integers(-100, 100).map(float)),
+    _nullable_lists(PLAIN_FLOATS),
+    _nullable_lists(st.booleans()),
+    _nullable_lists(WORDS),
+    _nullable_lists(st.dates(date(1971, 1, 1), date(2100, 1, 1))),
+    _nullable_lists(st.integers(-999, 999).map(Decimal)),
 )
 
 
 @given(COLUMNS)
 def test_ids_and_numbers_are_the_same_for_every_column_type(values: list[Any]) -> None:
-    expected = meaning(typed(values))
+    expected = extracted_values(typed(values))
     for carrier in CARRIERS:
-        assert meaning(carrier(values)) == expected, carrier.__name__
+        assert extracted_values(carrier(values)) == expected, carrier.__name__
     for column in requests(values):
-        assert meaning(column) == expected
+        assert extracted_values(column) == expected
 
 
 @given(st.lists(st.floats(), min_size=1))
 def test_number_is_parsed_identically_in_any_notation(values: list[float]) -> None:
-    expected = meaning(typed(values))
+    expected = extracted_values(typed(values))
     for column in (*(carrier(values) for carrier in CARRIERS), *requests(values)):
-        assert meaning(column)[2:] == expected[2:]
+        assert extracted_values(column)[2:] == expected[2:]
 
 
 @given(st.lists(st.one_of(st.none(), st.integers(), st.floats(), st.booleans(), WORDS), min_size=1))
 def test_values_in_a_mixed_type_column_are_parsed_as_if_alone(values: list[Any]) -> None:
-    alone = [meaning(_one(value)) for value in values]
+    alone = [extracted_values(_one(value)) for value in values]
     expected = Meaning(*([part[0] for part in parts] for parts in zip(*alone, strict=True)))
     for column in (csv_by_python(values), json_lines(values), *requests(values)):
-        assert meaning(column) == expected
+        assert extracted_values(column) == expected
 
 
 @given(st.lists(st.one_of(st.none(), st.lists(st.sampled_from(["a", "b", "7", "é"]))), min_size=1))
 def test_list_is_equivalent_to_a_delimited_string(values: list[list[str] | None]) -> None:
     texts = [None if value is None else "|".join(value) for value in values]
-    expected = meaning(pa.array(values, pa.list_(pa.string()))).lists
+    expected = extracted_values(pa.array(values, pa.list_(pa.string()))).lists
     for column in (csv_by_python(texts), pa.array(texts, pa.string()), *requests(values)):
-        assert meaning(column).lists == expected
+        assert extracted_values(column).lists == expected
 
 
 def _times(column: Column) -> list[int]:

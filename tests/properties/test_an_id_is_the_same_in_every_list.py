@@ -8,16 +8,16 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from tests.more import more
+from tests.more import extra_cases
 from trilith.ingest import events_pb2
-from trilith.ingest.arrow import concatenated
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.events_service.http_endpoints import _feedback_lines
-from trilith.ingest.events_service.payload import columns_of, read_records
-from trilith.ingest.events_service.python_records import plain_record
-from trilith.ingest.joiner.keys import keys_of
+from trilith.ingest.events_service.payload import dicts_to_batch, read_records
+from trilith.ingest.events_service.python_records import to_plain_record
+from trilith.ingest.joiner.keys import compute_join_keys
 from trilith.model.assembly.explode import ExplodeSpec
 from trilith.model.features import Categorical, FeatureSpec, MultiValued
-from trilith.model.fids import fid
+from trilith.model.fids import make_fid
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.inputs import input_fields
@@ -46,7 +46,7 @@ IDS = {
 ITEMS = FeatureSpec((Categorical("item", "item", 1),))
 TAGS = FeatureSpec((MultiValued("item", "item", 1),))
 RULES = QueryRules(input_fields(ITEMS), 100)
-SEEDS = [0, *more(range(1, 30))]
+SEEDS = [0, *extra_cases(range(1, 30))]
 
 
 def slates(seed, count=150):
@@ -54,10 +54,10 @@ def slates(seed, count=150):
     rng = np.random.default_rng(seed)
     for _ in range(count):
         names = [[*IDS][at] for at in rng.permutation(len(IDS))[: rng.integers(1, 5)]]
-        yield names, [spelled(rng, name) for name in names]
+        yield names, [random_spelling(rng, name) for name in names]
 
 
-def spelled(rng, name):
+def random_spelling(rng, name):
     spellings = [name, *IDS[name], *IDS[name]]
     return spellings[rng.integers(len(spellings))]
 
@@ -80,37 +80,39 @@ def appended(records):
     """Yield the records as the events service receives them from each kind of client."""
     lines = "\n".join(map(json.dumps, records)).encode()
     yield read_records(events_pb2.AppendRequest(json_lines=lines), 0)
-    yield columns_of([plain_record(record) for record in records])
-    yield concatenated([columns_of([record]) for record in records])
+    yield dicts_to_batch([to_plain_record(record) for record in records])
+    yield concat_batches([dicts_to_batch([record]) for record in records])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_click_has_the_same_join_key_as_its_impression(seed) -> None:
     rng, direct = np.random.default_rng(seed), FastPathReader(ITEMS, 100, 1_000)
     for names, items in slates(seed):
-        expected = [fid(1, name) for name in names]
-        keys = keys_of(pa.record_batch({"request_id": ["5"] * len(names), "item": names}))[0]
+        expected = [make_fid(1, name) for name in names]
+        keys = compute_join_keys(
+            pa.record_batch({"request_id": ["5"] * len(names), "item": names})
+        )[0]
         assert len(np.unique(keys, axis=0)) == len(names)
         for request in requests(items):
             shown = read_query(request, RULES, 0).candidates
             assert fids(ITEMS, shown) == expected, items
             shown = shown.append_column("request_id", pa.array(["5"] * len(names)))
-            assert keys_of(shown)[0].tolist() == keys.tolist(), items
+            assert compute_join_keys(shown)[0].tolist() == keys.tolist(), items
             wire = direct.decode(request.SerializeToString())
-            if isinstance(wire, WireRequest) and (found := direct.features(wire, 0)):
-                assert found.ids(0).tolist() == expected, items
+            if isinstance(wire, WireRequest) and (found := direct.extract_features(wire, 0)):
+                assert found.field_fids(0).tolist() == expected, items
         clicks = [
             {
                 "request_id": [5, "5", 5.0, [5]][rng.integers(4)],
                 "item": [item, item, [item]][rng.integers(3)],
             }
-            for item in (spelled(rng, name) for name in names)
+            for item in (random_spelling(rng, name) for name in names)
         ]
         for actions in appended(clicks):
-            assert keys_of(actions)[0].tolist() == keys.tolist(), clicks
+            assert compute_join_keys(actions)[0].tolist() == keys.tolist(), clicks
         feedback = json.dumps([{"request_id": 5, "item": item} for item in items]).encode()
         posted = events_pb2.AppendRequest(json_lines=_feedback_lines(feedback, 1))
-        assert keys_of(read_records(posted, 0))[0].tolist() == keys.tolist(), items
+        assert compute_join_keys(read_records(posted, 0))[0].tolist() == keys.tolist(), items
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -121,7 +123,7 @@ def test_record_lists_preserve_their_ids(seed) -> None:
     )
     drawn = list(slates(seed))
     for several in zip(drawn[::3], drawn[1::3], drawn[2::3], strict=True):
-        expected = [fid(1, name) for names, _ in several for name in names]
+        expected = [make_fid(1, name) for names, _ in several for name in names]
         labels = [int(name == names[-1]) for names, _ in several for name in names]
         lists = [items for _, items in several]
         for request in (
@@ -131,7 +133,7 @@ def test_record_lists_preserve_their_ids(seed) -> None:
             assert fids(TAGS, read_query(request, RULES, 0).candidates) == expected, lists
         for written in (list, json.dumps, str):
             records = [
-                {"item": written(items), "clicked": spelled(rng, names[-1])}
+                {"item": written(items), "clicked": random_spelling(rng, names[-1])}
                 for names, items in several
             ]
             for columns in appended(records):
@@ -143,7 +145,9 @@ def test_record_lists_preserve_their_ids(seed) -> None:
 
 def test_feedback_accepts_every_id_that_a_request_accepts() -> None:
     items = [b"ab", np.uint64(2**63 + 3), np.float32(11), np.str_("b"), np.bytes_(b"c")]
-    expected = [fid(1, name) for name in ("ab", 2**63 + 3, 11, "b", "c")]
+    expected = [make_fid(1, name) for name in ("ab", 2**63 + 3, 11, "b", "c")]
     request = named_request({}, [{"item": item} for item in items])
     assert fids(ITEMS, read_query(request, RULES, 0).candidates) == expected
-    assert fids(ITEMS, columns_of([plain_record({"item": item}) for item in items])) == expected
+    assert (
+        fids(ITEMS, dicts_to_batch([to_plain_record({"item": item}) for item in items])) == expected
+    )

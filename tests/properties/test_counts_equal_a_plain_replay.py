@@ -145,13 +145,13 @@ lives = st.lists(
 )  # fmt: skip
 
 
-def put_back(shard: Dying, base: Block) -> Dying:
+def restore_shard(shard: Dying, base: Block) -> Dying:
     found = Dying(shard.spec)
     found.apply(base)
     return found
 
 
-def saved(shard: Shard) -> Block:
+def seal_and_export(shard: Shard) -> Block:
     shard.seal(0)
     return shard.export(0)
 
@@ -165,7 +165,7 @@ def test_each_event_is_counted_once_despite_crashes_and_rollbacks(
     plan = stream.plan(7)
     held = [Dying(shard.spec) for shard in new_shards(plan, shards)]
     for number, life in enumerate([*schedule, None]):
-        bases = [saved(shard) for shard in held]
+        bases = [seal_and_export(shard) for shard in held]
         for shard, pushes in zip(held, () if life is None else life.pushes, strict=False):
             shard.pushes_left = pushes
         for partition in stream.pages:
@@ -177,7 +177,10 @@ def test_each_event_is_counted_once_despite_crashes_and_rollbacks(
                 staleness=0 if life is None else life.staleness,
             )
         held = [
-            put_back(shard, bases[n] if life is not None and n in life.younger else saved(shard))
+            restore_shard(
+                shard,
+                bases[n] if life is not None and n in life.younger else seal_and_export(shard),
+            )
             for n, shard in enumerate(held)
         ]
     replay, examples = replay_of(plan), stream.examples(plan)

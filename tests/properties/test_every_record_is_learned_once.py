@@ -18,9 +18,9 @@ from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.ordered import OrderedReader
-from trilith.ingest.sources.passes import SourcePass, name_in_pass, name_in_source, pass_of
+from trilith.ingest.sources.passes import SourcePass, name_in_pass, pass_number, strip_pass_suffix
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.ps.stream import Positions, oldest
+from trilith.ps.stream import Positions, min_positions
 from trilith.worker.stream.reader import StreamReader
 
 COLUMNS = ["ts", "id"]
@@ -95,16 +95,18 @@ class Shards:
 
     def learn(self, source: FileSource, batch_size: int, batches: int | None) -> None:
         """A run that is killed after so many batches, the last of which reaches one shard only; None: to the end."""
-        at = oldest(self.states)
+        at = min_positions(self.states)
         done = {
             name: min(at.get(name_in_pass(name, number), 0) for number in range(self.passes))
             for name in at
-            if pass_of(name) == 0
+            if pass_number(name) == 0
         }
         source.resume(done, self.newest_us)
-        source.recognise(done)
+        source.match_partitions(done)
         first, other = self.states
-        uneven = {name_in_source(name) for name in at if first.get(name, 0) != other.get(name, 0)}
+        uneven = {
+            strip_pass_suffix(name) for name in at if first.get(name, 0) != other.get(name, 0)
+        }
         names = [*source.partitions(), *uneven.difference(source.partitions())]
         for number in range(self.passes):
             stream = StreamReader(

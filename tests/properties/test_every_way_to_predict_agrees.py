@@ -15,14 +15,23 @@ import pytest
 from tests.cluster.recipes import run
 from tests.e2e.exported import export, exported_predict
 from tests.e2e.jobs import TORCH
-from tests.e2e.shop import BEFORE, FIRST_S, ITEM, USER, described, shop_job, stored, train
-from tests.more import more
+from tests.e2e.shop import (
+    BEFORE,
+    FIRST_S,
+    ITEM,
+    USER,
+    item_attributes,
+    open_job_store,
+    shop_job,
+    train,
+)
+from tests.more import extra_cases
 from tests.seeds import seed_of
 from tests.web import Web
 from trilith.base.clock import SystemClock
 from trilith.job import load_job
 from trilith.job.planner import configure
-from trilith.model.columns.packed import unpacked
+from trilith.model.columns.packed import unpack_columns
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request
@@ -116,7 +125,9 @@ def draw_slates(rng: random.Random, count: int, *, is_new: bool) -> list[Slate]:
             "age": rng.randrange(-2, 9),
         }
         size = rng.choice([1, 2, 3, 5, 8, *([40] if is_new else [])])
-        candidates = [described(item) for item in rng.sample(range(70 if is_new else 60), size)]
+        candidates = [
+            item_attributes(item) for item in rng.sample(range(70 if is_new else 60), size)
+        ]
         for candidate in candidates:
             if is_new:
                 candidate |= {name: None for name in ITEM_COLUMNS[1:] if rng.random() < 0.4}
@@ -163,7 +174,7 @@ def records_of(
 
 @contextmanager
 def served(job):
-    predictor = stored(job).predictor(SystemClock())
+    predictor = open_job_store(job).predictor(SystemClock())
     server = start_server(
         predictor, SystemClock(), replace(configure(load_job(job)).serve, http_port=0)
     )
@@ -210,7 +221,7 @@ FORMS = ("lists", "column", "single")
         (1, "lists", True),
         (2, "column", True),
         (3, "single", False),
-        *more((number, FORMS[number % 3], number % 4 > 0) for number in range(4, 124)),
+        *extra_cases((number, FORMS[number % 3], number % 4 > 0) for number in range(4, 124)),
     ],
 )
 def test_all_prediction_paths_give_the_same_results(tmp_path, number, form, counts) -> None:
@@ -222,7 +233,7 @@ def test_all_prediction_paths_give_the_same_results(tmp_path, number, form, coun
     job = shop_job(tmp_path, log, **settings)
     train(job)
     assert export(job, "--format", "onnx", "--job", job).exit_code == 0
-    model, onnx = stored(job), exported_predict(job)
+    model, onnx = open_job_store(job), exported_predict(job)
     slates = draw_slates(rng, 16, is_new=True)
     records = records_of(slates, form)
     rng.shuffle(records)
@@ -251,7 +262,9 @@ def test_all_prediction_paths_give_the_same_results(tmp_path, number, form, coun
                 "event_ts_us": [at_us] * len(candidates),
                 **(known.columns() if known else {}),
             }
-            pairs = zip(candidates, unpacked(pa.record_batch(logged)).to_pylist(), strict=True)
+            pairs = zip(
+                candidates, unpack_columns(pa.record_batch(logged)).to_pylist(), strict=True
+            )
             found["ONNX"].append(
                 onnx([context | candidate | filled_in for candidate, filled_in in pairs])
             )

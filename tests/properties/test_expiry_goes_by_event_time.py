@@ -56,7 +56,7 @@ def make(width: int, optimizer: Optimizer) -> Table:
     )
 
 
-def image(change: TableDelta) -> list[tuple[int, int, bytes, bytes]]:
+def sorted_rows(change: TableDelta) -> list[tuple[int, int, bytes, bytes]]:
     """Rows in the order of their fids, to be compared bit for bit."""
     return sorted(
         (int(change.fids[i]), int(change.last_seen_s[i]), w.tobytes(), s.tobytes())
@@ -65,16 +65,16 @@ def image(change: TableDelta) -> list[tuple[int, int, bytes, bytes]]:
 
 
 def assert_same(left: Table, right: Table) -> None:
-    assert image(left.export()) == image(right.export())
+    assert sorted_rows(left.export()) == sorted_rows(right.export())
     np.testing.assert_array_equal(left.pull(ALL), right.pull(ALL))
     assert left.contains(ALL).tolist() == right.contains(ALL).tolist()
     assert left.stats().rows_admitted == right.stats().rows_admitted
     assert left.stats().occurrences_refused == right.stats().occurrences_refused
 
 
-def rebuilt(table: Table, change: TableDelta, *, base: bool, reader: Table) -> Table:
+def sync_reader(table: Table, change: TableDelta, *, base: bool, reader: Table) -> Table:
     """reader, brought to where table is: by its export, or by what it sealed since."""
-    counted = table.admission.export() if base else table.admission.delta()
+    counted = table.admission.export() if base else table.admission.take_delta()
     assert counted is not None
     reader.load(change, fresh=base)
     reader.admission.apply(counted, replace=base)
@@ -118,7 +118,7 @@ class Driver:
                 distinct=True,
             )
             target.check_examples(examples, now_s=self.now_s)
-            target.learn_examples(examples, store.lend("d"), now_s=self.now_s)
+            target.train_examples(examples, store.kernel_args("d"), now_s=self.now_s)
 
     def step(self, what: str, argument: list[int] | int, seconds: int) -> None:
         self.now_s += seconds
@@ -136,12 +136,12 @@ class Driver:
         elif what == "rebuild":
             fresh = make(self.width, self.optimizer)
             fresh.reserve_rows(50)
-            self.table = rebuilt(self.table, self.table.export(), base=True, reader=fresh)
-            self.reader = rebuilt(
+            self.table = sync_reader(self.table, self.table.export(), base=True, reader=fresh)
+            self.reader = sync_reader(
                 self.table, self.table.export(), base=True, reader=make(self.width, self.optimizer)
             )
         else:
-            rebuilt(self.table, self.table.seal(), base=False, reader=self.reader)
+            sync_reader(self.table, self.table.seal(), base=False, reader=self.reader)
             assert_same(self.plain, self.reader)
         assert_same(self.plain, self.table)
 
@@ -196,7 +196,7 @@ def test_delta_lists_all_expiries_and_evictions_of_one_push() -> None:
     table = Table(spec)
     first = fids_of(range(2_000), slot=1)
     table.push(gradients(first), now_s=0)
-    table.forget_changes()
+    table.clear_changes()
     table.push(gradients(np.concatenate([fids_of(range(3_000), slot=2), first])), now_s=11)
     change = table.seal()
     assert len(table) == 2_000
@@ -210,13 +210,13 @@ def test_expired_rows_reappear_when_the_clock_is_rolled_back() -> None:
     """As after a rollback, in the table itself and in one that began with its export."""
     table, reader = make(3, AdaGrad()), make(3, AdaGrad())
     table.push(gradients(fids_of([5], slot=1), 1.0, 3), now_s=10)
-    was = image(table.export())
+    was = sorted_rows(table.export())
     table.advance_clock(100)
-    assert image(table.export()) == []
-    assert image(table.export(with_overdue=True)) == was
+    assert sorted_rows(table.export()) == []
+    assert sorted_rows(table.export(with_overdue=True)) == was
     reader.load(table.export(with_overdue=True), fresh=True)
     for target in (table, reader):
         target.set_clock(15)
-        assert image(target.export()) == was
+        assert sorted_rows(target.export()) == was
         target.set_clock(16)
-        assert image(target.export()) == []
+        assert sorted_rows(target.export()) == []

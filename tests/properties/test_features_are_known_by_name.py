@@ -16,7 +16,7 @@ from tests.e2e.jobs import job_text
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -80,7 +80,7 @@ class Ended:
                 stop.set()
 
         text = job_text(store={"url": str(store), "checkpoint_every": "1h"}, admin="off", **changes)
-        plan = resolve(parse_job(text))
+        plan = resolve_plan(parse_job(text))
         with LocalRun(
             plan, clock=ManualClock(1), serve=False, on_batch=observe, notify=self.said.append
         ) as run:
@@ -104,7 +104,7 @@ def begun(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     return folder, changes, Ended(folder / "unchanged", None, features=LEARNED, **changes)
 
 
-def gone_on(begun: Any, features: list[dict[str, Any]], batches: int | None) -> Ended:
+def resume_with_features(begun: Any, features: list[dict[str, Any]], batches: int | None) -> Ended:
     folder, changes, _ = begun
     shutil.rmtree(folder / "changed", ignore_errors=True)
     shutil.copytree(folder / "begun", folder / "changed")
@@ -116,7 +116,7 @@ def gone_on(begun: Any, features: list[dict[str, Any]], batches: int | None) -> 
 def test_reordering_features_gives_bit_identical_results(
     begun: Any, features: list[dict[str, Any]]
 ) -> None:
-    found = gone_on(begun, features, None)
+    found = resume_with_features(begun, features, None)
     assert found.digest == begun[2].digest
     for now, before in zip(found.predicted, begun[2].predicted, strict=True):
         np.testing.assert_array_equal(now, before)
@@ -132,7 +132,7 @@ def test_reordering_features_gives_bit_identical_results(
 def test_added_feature_barely_changes_predictions_before_training(
     begun: Any, features: list[dict[str, Any]]
 ) -> None:
-    found = gone_on(begun, features, 1)
+    found = resume_with_features(begun, features, 1)
     assert any("features added" in line for line in found.said)
     # In a deep model, rows of new fids begin at random near zero, and meet all others at once.
     is_deep = begun[1]["model"]["kind"] != "logistic"
@@ -147,7 +147,7 @@ def test_restored_feature_recovers_its_slot_and_rows(
     begun: Any, features: list[dict[str, Any]], others: list[dict[str, Any]]
 ) -> None:
     folder, changes, _ = begun
-    without = gone_on(begun, features, 1)
+    without = resume_with_features(begun, features, 1)
     assert any("features removed: user_tag" in line for line in without.said)
     again = Ended(folder / "changed", 1, features=others, **changes)
     assert any("features restored: user_tag (slot 6)" in line for line in again.said)

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
 from trilith.model.columns.missing import USUAL
-from trilith.model.columns.values import identifiers
-from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY, column_fids, fid, slot_prefix
+from trilith.model.columns.values import to_identifiers
+from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY, column_fids, make_fid, slot_prefix
 from trilith.model.kernels.xxh3 import xxh3_of_text
 
 if TYPE_CHECKING:
@@ -107,8 +107,8 @@ def test_sliced_and_reencoded_columns_give_the_same_fids_as_plain_columns(
     assert fids_of(2, column.slice(begin)).tolist() == expected[begin:].tolist()
     for other in (
         column.dictionary_encode(),
-        identifiers(column.cast(pa.large_string()))[0],
-        identifiers(column.cast(pa.string_view()))[0],
+        to_identifiers(column.cast(pa.large_string()))[0],
+        to_identifiers(column.cast(pa.string_view()))[0],
     ):
         assert fids_of(2, other).tolist() == expected.tolist()
         assert fids_of(2, other.slice(begin)).tolist() == expected[begin:].tolist()
@@ -119,14 +119,14 @@ def test_integers_and_their_strings_have_the_same_fids(slot: int, values: list[i
     typed = fids_of(slot, pa.array(values, pa.int64()))
     printed = fids_of(slot, pa.array([str(v) for v in values], pa.string()))
     assert typed.tolist() == printed.tolist()
-    assert typed.tolist() == [fid(slot, v) for v in values]
+    assert typed.tolist() == [make_fid(slot, v) for v in values]
 
 
 def test_narrow_integer_and_null_fids_match_the_specification() -> None:
     for kind in (pa.int8(), pa.int16(), pa.int32(), pa.uint8(), pa.uint16(), pa.uint32()):
-        assert fids_of(1, pa.array([7, None], kind)).tolist() == [fid(1, 7), fid(1, None)]
-    assert fids_of(1, pa.array([-7], pa.int16())).tolist() == [fid(1, -7)]
-    assert fids_of(1, pa.nulls(2)).tolist() == [fid(1, None)] * 2
+        assert fids_of(1, pa.array([7, None], kind)).tolist() == [make_fid(1, 7), make_fid(1, None)]
+    assert fids_of(1, pa.array([-7], pa.int16())).tolist() == [make_fid(1, -7)]
+    assert fids_of(1, pa.nulls(2)).tolist() == [make_fid(1, None)] * 2
 
 
 def test_null_with_nonempty_underlying_bytes_is_missing() -> None:
@@ -139,7 +139,7 @@ def test_null_with_nonempty_underlying_bytes_is_missing() -> None:
             pa.py_buffer(b"axyz"),
         ],
     )
-    assert fids_of(1, column).tolist() == [fid(1, "a"), fid(1, None)]
+    assert fids_of(1, column).tolist() == [make_fid(1, "a"), make_fid(1, None)]
 
 
 @given(st.lists(st.binary(min_size=1, max_size=240), min_size=1))

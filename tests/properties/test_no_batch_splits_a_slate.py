@@ -9,7 +9,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.worker.streams import TIMED, ListSource, timed_source, whole
+from tests.worker.streams import TIMED, ListSource, assert_batch_consistent, timed_source
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 SECOND_US = 1_000_000
 
 
-def second(columns: pa.RecordBatch) -> U64:
+def slate_keys_by_second(columns: pa.RecordBatch) -> U64:
     """A page is what was shown in one second."""
     return columns.column("ts").to_numpy().astype(np.uint64) // np.uint64(SECOND_US)
 
@@ -39,7 +39,7 @@ def read(
         TIMED,
         columns=("value", "ts"),
         batch_size=most,
-        slate_keys=second,
+        slate_keys=slate_keys_by_second,
         size_at=lambda _: most,
     )
     names = source.partitions()
@@ -71,11 +71,14 @@ def test_batches_hold_whole_slates_from_any_resume_position(
     }
     whole_stream = read(timed_source(times, chunks[0], bad), most, {}, 0)
     for batch in whole_stream:
-        whole(batch)
-        assert batch.end - batch.begin <= most or len(set(second(batch.columns))) == 1
+        assert_batch_consistent(batch)
+        assert batch.end - batch.begin <= most or len(set(slate_keys_by_second(batch.columns))) == 1
     for before, after in pairwise(whole_stream):
         if before.columns.num_rows and after.columns.num_rows:
-            last, first = second(before.columns)[-1], second(after.columns)[0]
+            last, first = (
+                slate_keys_by_second(before.columns)[-1],
+                slate_keys_by_second(after.columns)[0],
+            )
             assert last != first
     # Resumed after any batch, in other chunks, and stopped anywhere.
     at = number % len(whole_stream)
@@ -96,5 +99,8 @@ def test_batches_hold_whole_slates_from_any_resume_position(
         assert reached <= stop or (len(cut) == 1 and place == 0)
         if reached < min(stop, whole_stream[-1].end):
             [left] = [batch for batch in whole_stream[at:] if batch.begin <= reached < batch.end]
-            page = second(left.columns)[np.searchsorted(left.places, reached) :]
-            assert page[0] == second(left.columns)[-1] or (page == page[0]).sum() > stop - reached
+            page = slate_keys_by_second(left.columns)[np.searchsorted(left.places, reached) :]
+            assert (
+                page[0] == slate_keys_by_second(left.columns)[-1]
+                or (page == page[0]).sum() > stop - reached
+            )

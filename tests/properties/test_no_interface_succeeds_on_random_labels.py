@@ -11,7 +11,7 @@ from pyarrow import csv
 from typer.testing import CliRunner
 
 import trilith
-from tests.more import more
+from tests.more import extra_cases
 from trilith.cli.app import app
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::trilith.DataWarning")]
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::trilith.Da
 ROWS = 1_500
 # Four standard deviations of the AUC, with the weights of noise().
 TOLERANCE = 0.075
-ORDERS = ("random", "sorted", "oversampled", *more(["blocks", "twice"]))
+ORDERS = ("random", "sorted", "oversampled", *extra_cases(["blocks", "twice"]))
 
 
 def noise(order):
@@ -54,7 +54,7 @@ def assert_no_success(metrics, order, shuffles):
         assert "shuffle" in metrics["verdict"]
 
 
-@pytest.mark.parametrize("kind", ["fm", *more([("logistic",), ("deepfm",)])])
+@pytest.mark.parametrize("kind", ["fm", *extra_cases([("logistic",), ("deepfm",)])])
 @pytest.mark.parametrize(
     ("way", "weighted"),
     [*product(["fit", "in_order"], [False, True]), ("file", True), ("learn_one", False)],

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import trilith
-from tests.more import more
+from tests.more import extra_cases
 
 SLATES, ITEMS, USERS, SHOWN = 2_400, 12, 1_200, 4
 # The standard deviation of one slate's AUC, if one of 4 items is clicked. With 5 items it is smaller.
@@ -144,7 +144,7 @@ EVERY = [
 
 @pytest.mark.system
 @pytest.mark.parametrize(
-    "case", [*ALWAYS, *more((name,) for name in EVERY if name not in ALWAYS)], ids=str
+    "case", [*ALWAYS, *extra_cases((name,) for name in EVERY if name not in ALWAYS)], ids=str
 )
 def test_random_labels_cannot_be_predicted(case, tmp_path):
     result = trilith.Job(job_of(case, tmp_path)).train()
@@ -158,7 +158,7 @@ def test_random_labels_cannot_be_predicted(case, tmp_path):
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("order", "workers"),
-    [("click_first", 1), ("interleaved", 3), *more(product(ORDERS[:-1], (2,)))],
+    [("click_first", 1), ("interleaved", 3), *extra_cases(product(ORDERS[:-1], (2,)))],
 )
 def test_a_feed_cannot_predict_random_labels(order, workers, tmp_path):
     job = job_of(Case("fm", "a", "column", order, workers=workers), tmp_path)

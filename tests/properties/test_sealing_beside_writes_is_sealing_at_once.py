@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.ps.fids import fids_of, gradients
-from tests.ps.shards import make, make_push
+from tests.ps.shards import make_push, make_shard
 from trilith.base.errors import SealInProgressError
 from trilith.ps.block.codec import encode_block
 from trilith.ps.dense.spec import DenseSpec
@@ -98,7 +98,7 @@ def learn(table: Table, store: DenseStore, fids: np.ndarray, now_s: int) -> None
         dense="d",
         distinct=True,
     )
-    table.learn_examples(examples, store.lend("d"), now_s=now_s)
+    table.train_examples(examples, store.kernel_args("d"), now_s=now_s)
 
 
 def assert_equal(left: TableDelta, right: TableDelta) -> None:
@@ -149,7 +149,7 @@ def test_per_example_training_does_not_affect_a_seal_in_progress(
 def test_gathering_stays_within_its_row_budget_and_terminates(budget_rows: int) -> None:
     table = Table(TableSpec("t", 5, AdaGrad(), capacity_rows=2_000))
     table.push(gradients(fids_of(range(1_000)), 1.0, 5), now_s=1)
-    table.forget_changes()
+    table.clear_changes()
     table.push(gradients(fids_of(range(0, 1_000, 3)), 1.0, 5), now_s=2)
     table.begin_seal()
     calls = 1
@@ -174,7 +174,7 @@ def test_one_epoch_is_sealed_at_a_time() -> None:
     with pytest.raises(SealInProgressError, match="begin_seal"):
         table.finish_seal()
     table.begin_seal()
-    for call in (table.begin_seal, table.seal, table.forget_changes):
+    for call in (table.begin_seal, table.seal, table.clear_changes):
         with pytest.raises(SealInProgressError, match="gather"):
             call()
     with pytest.raises(SealInProgressError, match="gather"):
@@ -216,7 +216,7 @@ def test_half_a_million_rows_changed_between_seals_are_all_exported() -> None:
 def test_block_reflects_the_start_of_the_seal_despite_concurrent_training(
     seed: int, budget_rows: int
 ) -> None:
-    by_and_by, at_once = make(), make()
+    by_and_by, at_once = make_shard(), make_shard()
     for epoch in range(4):
         pushes = [make_push(seed, 3 * epoch + i, 3 * epoch + i + 1) for i in range(3)]
         for shard in (by_and_by, at_once):

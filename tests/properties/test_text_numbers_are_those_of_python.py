@@ -7,7 +7,7 @@ import pyarrow as pa
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.numbers import parse_numbers
 
 TEXTS = st.one_of(
     st.floats(allow_nan=False, allow_infinity=False).map(repr),
@@ -21,7 +21,7 @@ TEXTS = st.one_of(
 @given(st.lists(TEXTS), st.integers(1, 100))
 @example(["9007199254740992.", "9007199254740993", "0.1", "1e22", "-0", "-.5"], 1)
 def test_number_parsing_matches_python_float(texts: list[str], times: int) -> None:
-    numbers = numbers_of(pa.array(texts * times, pa.string()))
+    numbers = parse_numbers(pa.array(texts * times, pa.string()))
     assert numbers.unreadable is None
     expected = np.array([float(text) for text in texts] * times, np.float64)
     assert numbers.values.tobytes() == expected.tobytes()

@@ -88,16 +88,16 @@ class TableMachine(RuleBasedStateMachine):
         if grow:
             self.push_many(1_500, 3)
 
-    def first_weights(self, fids: U64) -> F32:
+    def initial_weights(self, fids: U64) -> F32:
         """What a row starts with: the table says so itself, of fids it has never had."""
         return self.untouched.pull(fids)
 
-    def due(self, fid: int) -> bool:
+    def is_expired(self, fid: int) -> bool:
         ttl_s, _ = SLOTS.get(fid >> 48, (None, None))
         return ttl_s is not None and self.rows[fid].last_seen_s + ttl_s < self.clock_s
 
     def has(self, fid: int) -> bool:
-        return fid in self.rows and not self.due(fid)
+        return fid in self.rows and not self.is_expired(fid)
 
     def forget(self, fids: list[int]) -> None:
         for fid in fids:
@@ -109,13 +109,13 @@ class TableMachine(RuleBasedStateMachine):
     def push(self, chosen: list[int], now_s: int, size: int) -> None:
         fids = fids_of(chosen)
         grads = (np.arange(len(chosen) * WIDTH, dtype=np.float32) % 5 + size).reshape(-1, WIDTH)
-        first = self.first_weights(fids)
+        first = self.initial_weights(fids)
         expired = self.table.stats().rows_expired
         created, rejected = self.table.push(gradients(fids, grads), now_s=now_s)
         self.clock_s = max(self.clock_s, now_s)
         assert rejected == 0
         assert created == sum(not self.has(fid) for fid in chosen)
-        overdue = [fid for fid in chosen if fid in self.rows and self.due(fid)]
+        overdue = [fid for fid in chosen if fid in self.rows and self.is_expired(fid)]
         assert self.table.stats().rows_expired - expired == len(overdue)
         self.forget(overdue)
         for i, fid in enumerate(chosen):
@@ -137,11 +137,11 @@ class TableMachine(RuleBasedStateMachine):
     def pull(self, chosen: list[int]) -> None:
         before = self.table.export()
         fids = fids_of(chosen)
-        expected = self.first_weights(fids)
+        expected = self.initial_weights(fids)
         for i, fid in enumerate(chosen):
             if self.has(fid):
                 expected[i] = self.rows[fid].weights
-        weights, missing = self.table.pull_counted(fids)
+        weights, missing = self.table.pull_with_miss_count(fids)
         np.testing.assert_array_equal(weights, expected)
         assert missing == sum(not self.has(fid) for fid in chosen)
         assert self.table.contains(fids).tolist() == [self.has(fid) for fid in chosen]
@@ -168,7 +168,7 @@ class TableMachine(RuleBasedStateMachine):
     @rule(now_s=seconds)
     def expire_all(self, now_s: int) -> None:
         self.clock_s = max(self.clock_s, now_s)
-        due = [fid for fid in self.rows if self.due(fid)]
+        due = [fid for fid in self.rows if self.is_expired(fid)]
         assert self.table.expire(now_s=now_s, budget_rows=CAPACITY_ROWS) == len(due)
         self.forget(due)
 
@@ -179,7 +179,7 @@ class TableMachine(RuleBasedStateMachine):
         freed = self.table.expire(now_s=now_s, budget_rows=budget_rows)
         assert freed <= budget_rows
         gone = self.table._rows.removed[removed : removed + freed].tolist()
-        assert all(self.due(fid) for fid in gone)
+        assert all(self.is_expired(fid) for fid in gone)
         self.forget(gone)
 
     @rule(now_s=seconds)
@@ -241,7 +241,7 @@ class TableMachine(RuleBasedStateMachine):
             np.testing.assert_array_equal(weights, self.rows[fid].weights)
 
     @invariant()
-    def as_many_rows(self) -> None:
+    def row_counts_match(self) -> None:
         assert len(self.table) == len(self.rows)
 
     def teardown(self) -> None:

@@ -11,8 +11,8 @@ import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilith.model.columns.arrow import is_list, lists_of
-from trilith.model.columns.values import texts, unified
+from trilith.model.columns.arrow import as_lists, is_list
+from trilith.model.columns.values import as_strings, unify_types
 
 if TYPE_CHECKING:
     from trilith.model.columns.arrow import Column
@@ -51,10 +51,10 @@ _COLUMNS = st.one_of(
 )
 
 
-def meaning(column: Column) -> list[list[str]]:
+def value_texts(column: Column) -> list[list[str]]:
     """By row, the texts of its values, without null and the empty text."""
-    lists = lists_of(column)
-    found, _ = texts(lists.values)
+    lists = as_lists(column)
+    found, _ = as_strings(lists.values)
     whole: list[str | None] = found.to_pylist()
     return [
         [text for text in whole[begin:end] if text]
@@ -64,29 +64,29 @@ def meaning(column: Column) -> list[list[str]]:
 
 @given(st.lists(_COLUMNS, max_size=4))
 def test_unifying_column_types_preserves_values(columns: list[Column]) -> None:
-    joined = unified(columns)
+    joined = unify_types(columns)
     assert len({column.type for column in joined}) <= 1
     assert [len(column) for column in joined] == [len(column) for column in columns]
     for before, after in zip(columns, joined, strict=True):
-        assert meaning(after) == meaning(before)
+        assert value_texts(after) == value_texts(before)
 
 
 @given(st.lists(_SCALARS, min_size=1, max_size=4))
 def test_values_without_a_string_form_stay_invalid_after_unification(columns: list[Column]) -> None:
     def unusable(column: Column) -> list[bool]:
-        mask = texts(column)[1]
+        mask = as_strings(column)[1]
         return [False] * len(column) if mask is None else mask.tolist()
 
-    joined = unified(columns)
+    joined = unify_types(columns)
     assert [unusable(column) for column in joined] == [unusable(column) for column in columns]
 
 
 def test_columns_of_one_type_are_not_copied() -> None:
     columns: list[Column] = [pa.array(np.arange(3)), pa.array(np.arange(2))]
-    assert all(a is b for a, b in zip(unified(columns), columns, strict=True))
+    assert all(a is b for a, b in zip(unify_types(columns), columns, strict=True))
 
 
 def test_scalar_among_lists_becomes_a_single_element_list() -> None:
-    joined = unified([pa.array([["a", "b"], None]), pa.array(["c", None]), pa.array([7])])
+    joined = unify_types([pa.array([["a", "b"], None]), pa.array(["c", None]), pa.array([7])])
     assert [column.to_pylist() for column in joined] == [[["a", "b"], []], [["c"], []], [["7"]]]
     assert all(is_list(column.type) for column in joined)

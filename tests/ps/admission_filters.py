@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.base.jit.decorators import kernel
 from trilith.ps.admission import AdmissionFilter, AdmitAfter
-from trilith.ps.kernels.admit import admits
+from trilith.ps.kernels.admit import observe_and_admit
 from trilith.ps.kernels.sketch import sketch_add
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def admit_each(
     changed: np.ndarray,
 ) -> None:
     for i in range(fids.shape[0]):
-        admitted[i] = admits(
+        admitted[i] = observe_and_admit(
             fids[i],
             np.int64(counts[i]),
             salt,
@@ -76,7 +76,7 @@ def admit(admission: AdmissionFilter, fids: U64, count: int = 1, salt: int = 0) 
     return admitted
 
 
-def counting(
+def counting_filter(
     occurrences: int = 3, remembered_fids: int = 1024, window_s: int | None = None
 ) -> AdmissionFilter:
     """A filter that admits fids of slot 0 after so many occurrences."""

@@ -38,7 +38,7 @@ class Events:
     counter: WindowedCounters
     events: list[Event] = field(default_factory=list)
 
-    def now(self, tick: int) -> int:
+    def current_status(self, tick: int) -> int:
         """The time that counts on a page of a tick: an id knows no earlier one than that of its last event."""
         return max(tick, self.last)
 
@@ -58,7 +58,7 @@ class Events:
 
     def window(self, tick: int, window_s: int, outcome: int) -> float:
         """How often it happened in the window that ends on a page."""
-        now, size = self.now(tick), window_s // TICK_S
+        now, size = self.current_status(tick), window_s // TICK_S
         newest, before = self.panes(now, window_s, outcome)
         return newest + (1.0 - (now - 1) % size / size) * before
 
@@ -75,7 +75,7 @@ class Events:
 
     def numbers(self, tick: int, window_s: int, column: int) -> tuple[Fraction, Fraction]:
         """How many numbers there were in the window that ends on a page, and their sum."""
-        now, size = self.now(tick), window_s // TICK_S
+        now, size = self.current_status(tick), window_s // TICK_S
         (many, total), (many_before, before) = self.sums(now, window_s, column)
         left = 1 - Fraction((now - 1) % size, size)
         return many + left * many_before, (total + left * before) / UNITS
@@ -92,20 +92,20 @@ class Events:
 
     def age(self, tick: int) -> float:
         """One and the seconds since it was first seen."""
-        known = self.remembered(self.now(tick))
+        known = self.remembered(self.current_status(tick))
         return _since(tick, min(event.tick for event in known)) if known else NEVER_S
 
     def since(self, tick: int, outcome: int) -> float:
         """One and the seconds since an outcome."""
-        known = self.remembered(self.now(tick), outcome)
+        known = self.remembered(self.current_status(tick), outcome)
         return _since(tick, max(event.tick for event in known)) if known else NEVER_S
 
-    def acted_on(self, tick: int) -> int:
+    def last_acted_item(self, tick: int) -> int:
         """The item that it acted on last; 0: none."""
         return self._last_action(tick).item
 
     def _last_action(self, tick: int) -> Event:
-        known = self.remembered(self.now(tick), 1) if self.counter.outcomes > 1 else []
+        known = self.remembered(self.current_status(tick), 1) if self.counter.outcomes > 1 else []
         return max(reversed(known), key=lambda event: (event.tick, event.order), default=Event(0))
 
     def row(self) -> U32:
@@ -118,7 +118,7 @@ class Events:
         times = [
             max((o.tick for o in self.remembered(last, outcome)), default=0) for outcome in outcomes
         ]
-        mark, order = self.acted_on(last), self._last_action(last).order
+        mark, order = self.last_acted_item(last), self._last_action(last).order
         counts = []
         for window_s in self.counter.windows_s:
             counts += [

@@ -71,7 +71,7 @@ def learn(shard: Shard, stream: Stream, batch: int, *, values: bool = True) -> F
     parts = []
     for begin in range(0, stream.size, batch):
         end = min(begin + batch, stream.size)
-        learned = shard.learn_examples(stream.examples(begin, end, values=values))
+        learned = shard.train_examples(stream.examples(begin, end, values=values))
         assert learned is not None
         parts.append(learned)
     return np.concatenate(parts)

@@ -113,7 +113,7 @@ class Filter:
             for r, x in ids
         )
         if self.loss >= WEIGHTED_LOGISTIC:
-            prediction, error, curvature, distance = self.amount(logit, label, weight)
+            prediction, error, curvature, distance = self.regression_terms(logit, label, weight)
             self.step(
                 found,
                 pooled,
@@ -151,7 +151,7 @@ class Filter:
         )
         return min(p / (1 - p), 1.0) if self.loss == FAKE_NEGATIVE_CALIBRATION else p
 
-    def amount(
+    def regression_terms(
         self, score: float, label: float, weight: float
     ) -> tuple[float, float, float, float]:
         """Of a label that is a number: prediction, slope and curvature, and how far up the label is."""

@@ -3,10 +3,10 @@
 from copy import deepcopy
 from dataclasses import replace
 
-from trilith.ps.store.rows import newest
+from trilith.ps.store.rows import merge_newest
 
 
-def whole_base(pieces):
+def assemble_base(pieces):
     """Return the whole base snapshot that a stream of pieces describes."""
     for piece in pieces:
         if piece.base:
@@ -14,7 +14,7 @@ def whole_base(pieces):
         for name, rows in piece.tables.items():
             parts.setdefault(name, []).append(deepcopy(rows))
     tables = {
-        name: replace(newest(deltas), removed=deltas[0].removed[:0])
+        name: replace(merge_newest(deltas), removed=deltas[0].removed[:0])
         for name, deltas in parts.items()
     }
     return replace(piece, base=True, tables=tables)

@@ -40,7 +40,7 @@ SPEC = ShardSpec(
 )
 
 
-def make(generation: int = 0, spec: ShardSpec = SPEC) -> Shard:
+def make_shard(generation: int = 0, spec: ShardSpec = SPEC) -> Shard:
     return Shard(spec, generation=generation)
 
 
@@ -69,9 +69,9 @@ def make_push(
     )
 
 
-def started() -> Shard:
+def make_trained_shard() -> Shard:
     """One that has learned [10, 30) of partition p."""
-    shard = make()
+    shard = make_shard()
     shard.push(make_push(1, 10, 20))
     shard.push(make_push(1, 20, 30))
     return shard

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.ps.admission_filters import add, admit, counting
+from tests.ps.admission_filters import add, admit, counting_filter
 from tests.ps.fids import fids_of
 from trilith.base.errors import SpecError
 from trilith.base.jit.decorators import kernel
@@ -18,7 +18,7 @@ from trilith.ps.admission import (
     AdmitAll,
     AdmitWithProbability,
 )
-from trilith.ps.kernels.admit import has_admission, poisson_admits
+from trilith.ps.kernels.admit import has_admission_policy, poisson_admits
 
 if TYPE_CHECKING:
     from trilith.base.arrays import Bool
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 @pytest.mark.parametrize("occurrences", [2, 3, 15, 16, 255, 256, 1000, 65_535])
 def test_a_fid_is_admitted_at_exactly_its_nth_occurrence(occurrences: int) -> None:
     """Few fids; thresholds on both sides of what a byte holds, and the largest there is."""
-    admission = counting(occurrences)
+    admission = counting_filter(occurrences)
     for number in range(3):
         admitted = admit(admission, fids_of([number] * occurrences))
         assert not admitted[:-1].any()
@@ -39,20 +39,20 @@ def test_slots_without_count_based_admission_have_no_count() -> None:
         {1: AdmitAfter(1), 2: AdmitWithProbability(0.5), 3: AdmitAfter(2), 4: AdmitAll()}
     )
     add(admission, fids_of([7], slot=3))
-    found = [admission.count(int(fids_of([7], slot=slot)[0])) for slot in range(6)]
+    found = [admission.estimate_count(int(fids_of([7], slot=slot)[0])) for slot in range(6)]
     assert found == [None, None, None, 1, None, None]
-    assert AdmissionFilter({}).count(7) is None
+    assert AdmissionFilter({}).estimate_count(7) is None
 
 
 def test_each_occurrence_within_a_batch_is_counted() -> None:
-    admission = counting(5)
+    admission = counting_filter(5)
     assert not admit(admission, fids_of([1]), count=4).any()
     assert admit(admission, fids_of([1]), count=1).all()
     assert admit(admission, fids_of([2]), count=4_000_000_000).all()
 
 
 def test_single_occurrence_fids_are_rarely_admitted() -> None:
-    admission = counting(2, remembered_fids=10_000)
+    admission = counting_filter(2, remembered_fids=10_000)
     assert admit(admission, fids_of(range(10_000))).mean() < 0.02
     assert admit(admission, fids_of(range(10_000))).all()
 
@@ -133,7 +133,7 @@ def test_every_slot_follows_its_own_policy() -> None:
 @kernel
 def slots_with_admission(fids: np.ndarray, slot_policy: np.ndarray, found: np.ndarray) -> None:
     for i in range(fids.shape[0]):
-        found[i] = has_admission(fids[i], slot_policy)
+        found[i] = has_admission_policy(fids[i], slot_policy)
 
 
 def test_admission_is_enabled_only_for_slots_that_can_reject_fids() -> None:

@@ -14,8 +14,8 @@ from trilith.ps.block.header import fold_onto_base
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import Kalman
 from trilith.ps.shard.shard import Shard, ShardSpec
-from trilith.ps.store.combined_header import combined_header
-from trilith.ps.store.inspection import occurrences
+from trilith.ps.store.combined_header import combine_shard_headers
+from trilith.ps.store.inspection import estimate_occurrences
 from trilith.ps.stream import Span
 from trilith.ps.table import Table
 from trilith.ps.table.spec import SlotPolicy, TableSpec
@@ -52,7 +52,7 @@ def train(shard, steps):
     return shard
 
 
-def remembered(shard):
+def filter_capacity(shard):
     return shard.table("t").admission.allocated_bytes // 32
 
 
@@ -69,10 +69,10 @@ def test_admission_saves_memory_in_a_table_of_600_000_rows():
 
 def test_the_filter_grows_with_rejections_up_to_a_limit(small):
     shard = new_shard()
-    sizes = [remembered(train(shard, [step])) for step in range(600)]
+    sizes = [filter_capacity(train(shard, [step])) for step in range(600)]
     assert sorted(set(sizes)) == [FIRST, 2 * FIRST, 4 * FIRST, 8 * FIRST]
     assert all(size == FIRST or 4 * size <= 19 * step for step, size in enumerate(sizes))
-    assert remembered(train(new_shard(remembered_fids=FIRST), range(600))) == FIRST
+    assert filter_capacity(train(new_shard(remembered_fids=FIRST), range(600))) == FIRST
 
 
 def test_growth_keeps_every_count_and_needs_a_half_full_filter(small):
@@ -81,10 +81,10 @@ def test_growth_keeps_every_count_and_needs_a_half_full_filter(small):
     admission.grow(10**9)
     assert admission.allocated_bytes == 32 * FIRST
     add(admission, np.arange(20, 120, dtype=np.uint64))
-    counts = [admission.count(fid) for fid in range(200)]
+    counts = [admission.estimate_count(fid) for fid in range(200)]
     admission.grow(10**9)
     assert admission.allocated_bytes == 64 * FIRST
-    assert [admission.count(fid) for fid in range(200)] == counts
+    assert [admission.estimate_count(fid) for fid in range(200)] == counts
 
 
 def test_filter_growth_propagates_to_standbys_checkpoints_and_copies(small):
@@ -93,7 +93,7 @@ def test_filter_growth_propagates_to_standbys_checkpoints_and_copies(small):
         block = train(leader, range(begin, begin + 10)).seal(0)
         standby.apply(block)
         header = fold_onto_base(header, block)
-    assert FIRST < remembered(standby) < 8 * FIRST
+    assert FIRST < filter_capacity(standby) < 8 * FIRST
     saved, exported = header.filters["t"], leader.export(0).filters["t"]
     assert (saved.total_lines, saved.cells.tobytes()) == (
         exported.total_lines,
@@ -120,13 +120,13 @@ def test_a_rollback_shrinks_the_filter_of_a_standby(small):
 def test_resharding_merges_filters_of_different_sizes(small):
     shards = [train(new_shard(), range(steps)) for steps in (5, 200)]
     headers = [shard.export(0) for shard in shards]
-    merged = combined_header(
+    merged = combine_shard_headers(
         headers, 0, headers[0].cursor, {}, owns_dense=lambda _: True, filters_of=headers
     ).filters["t"]
-    assert 2 * merged.total_lines == remembered(shards[1]) > remembered(shards[0])
+    assert 2 * merged.total_lines == filter_capacity(shards[1]) > filter_capacity(shards[0])
     for shard in shards:
         counts = shard.table("t").admission.count
-        assert all(occurrences(merged, fid) >= counts(fid) for fid in range(0, 3_400, 3))
+        assert all(estimate_occurrences(merged, fid) >= counts(fid) for fid in range(0, 3_400, 3))
 
 
 def test_a_filter_of_an_earlier_release_keeps_its_size_and_counts():

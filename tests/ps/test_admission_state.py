@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.ps.admission_filters import add, counting
+from tests.ps.admission_filters import add, counting_filter
 from tests.ps.fids import fids_of
 from trilith.base.errors import CorruptBlockError, ShapeError, SpecError
 from trilith.ps.admission import AdmissionFilter, AdmitAfter, AdmitAll, AdmitWithProbability
@@ -28,7 +28,7 @@ def exported(admission: AdmissionFilter) -> FilterDelta:
 
 
 def delta_of(admission: AdmissionFilter) -> FilterDelta:
-    found = admission.delta()
+    found = admission.take_delta()
     assert found is not None
     return found
 
@@ -43,8 +43,8 @@ def same(left: FilterDelta, right: FilterDelta) -> bool:
 def test_export_captures_the_full_filter_state() -> None:
     """A filter that takes over an export goes on exactly like the one it came from."""
     rng = np.random.default_rng(2)
-    left, right = (counting(3, remembered_fids=256, window_s=1000) for _ in range(2))
-    left.advance(5_000)
+    left, right = (counting_filter(3, remembered_fids=256, window_s=1000) for _ in range(2))
+    left.advance_clock(5_000)
     add(left, fids_of(rng.integers(0, 500, 2_000)))
     add(right, fids_of(rng.integers(0, 500, 300)))
     right.apply(exported(left), replace=True)
@@ -52,7 +52,7 @@ def test_export_captures_the_full_filter_state() -> None:
     for now_s in (5_100, 5_500, 6_200):
         fids = fids_of(rng.integers(0, 500, 1_000))
         for admission in (left, right):
-            admission.advance(now_s)
+            admission.advance_clock(now_s)
         assert np.array_equal(add(left, fids), add(right, fids))
     assert same(exported(right), exported(left))
 
@@ -67,9 +67,9 @@ def test_applying_deltas_reproduces_the_filter_counts(
     batches: list[list[int]], occurrences: int, lines: int
 ) -> None:
     """However many periods pass, and however much was written between two deltas."""
-    left, right = (counting(occurrences, 2 * lines, window_s=20) for _ in range(2))
+    left, right = (counting_filter(occurrences, 2 * lines, window_s=20) for _ in range(2))
     for number, batch in enumerate(batches):
-        left.advance(7 * number)
+        left.advance_clock(7 * number)
         add(left, fids_of(batch))
         if number % 3 == 0:
             written = delta_of(left)
@@ -83,7 +83,7 @@ def test_applying_deltas_reproduces_the_filter_counts(
 
 
 def test_delta_contains_only_the_written_lines() -> None:
-    admission = counting(3, remembered_fids=100_000)
+    admission = counting_filter(3, remembered_fids=100_000)
     assert delta_of(admission).lines.size == 0
     add(admission, fids_of([1, 2, 3]))
     first = delta_of(admission)
@@ -96,14 +96,14 @@ def test_delta_contains_only_the_written_lines() -> None:
     admission.mark_all()
     assert delta_of(admission).lines.tolist() == list(range(65_536))
     admission.mark_all()
-    admission.forget_changes()
+    admission.clear_changes()
     assert delta_of(admission).lines.size == 0
 
 
 @pytest.mark.parametrize("lines", [1, 2, 64, 128])
 def test_delta_of_all_lines_rolls_back_any_filter(lines: int) -> None:
     """Also one that has gone on to later periods: after a rollback its reader is told all."""
-    left, right = counting(3, 2 * lines), counting(3, 2 * lines)
+    left, right = counting_filter(3, 2 * lines), counting_filter(3, 2 * lines)
     add(left, fids_of(range(2 * lines)))
     right.apply(exported(left), replace=True)
     add(right, fids_of(range(1_000, 1_000 + 9 * lines)))
@@ -134,15 +134,15 @@ def test_delta_of_differing_lines_rolls_back_a_reader(
     """However many periods the present has gone on, and whether its reader began with a base, which
     leaves out what counts for nothing.
     """
-    present, back, reader = (counting(occurrences, 2 * lines, window_s=20) for _ in range(3))
+    present, back, reader = (counting_filter(occurrences, 2 * lines, window_s=20) for _ in range(3))
     for number, batch in enumerate(before):
         for admission in (present, back):
-            admission.advance(10 + 10 * number)
+            admission.advance_clock(10 + 10 * number)
             add(admission, fids_of(batch))
     reader.apply(delta_of(present), replace=False)
-    back.forget_changes()
+    back.clear_changes()
     for number, batch in enumerate(after):
-        present.advance(10 + 10 * (len(before) + number))
+        present.advance_clock(10 + 10 * (len(before) + number))
         add(present, fids_of(batch))
         reader.apply(delta_of(present), replace=False)
         if number == based:
@@ -160,30 +160,34 @@ def test_delta_of_differing_lines_rolls_back_a_reader(
 
 
 def test_few_writes_produce_few_differing_lines() -> None:
-    present, back = (counting(3, remembered_fids=100_000) for _ in range(2))
+    present, back = (counting_filter(3, remembered_fids=100_000) for _ in range(2))
     for admission in (present, back):
         add(admission, fids_of(range(10_000)))
-        admission.forget_changes()
+        admission.clear_changes()
     add(present, fids_of(range(20_000, 20_040)))
     back.mark_different(present)
     assert 30 <= delta_of(back).lines.size <= 40
 
 
 def test_all_lines_differ_between_configurations() -> None:
-    small, large, wide = counting(3, 200), counting(3, 2_000), counting(300, 200)
+    small, large, wide = (
+        counting_filter(3, 200),
+        counting_filter(3, 2_000),
+        counting_filter(300, 200),
+    )
     for other in (large, wide):
         small.mark_different(other)
         assert delta_of(small).lines.tolist() == list(range(128))
 
 
 def test_expired_counts_are_not_exported() -> None:
-    admission = counting(3, remembered_fids=2_000, window_s=100)
-    admission.advance(1_000)
+    admission = counting_filter(3, remembered_fids=2_000, window_s=100)
+    admission.advance_clock(1_000)
     add(admission, fids_of(range(300)))
     assert exported(admission).lines.size > 200
-    admission.advance(1_050)
+    admission.advance_clock(1_050)
     assert exported(admission).lines.size > 200
-    admission.advance(1_100)
+    admission.advance_clock(1_100)
     assert exported(admission).lines.size == 0
 
 
@@ -203,29 +207,29 @@ def test_a_merge_never_loses_a_count(
     """Two filters, of different ages, become one: its estimates are at least what either's were."""
     sides = []
     for periods in (left_periods, right_periods):
-        admission = counting(occurrences, 2 * lines, window_s=20)
+        admission = counting_filter(occurrences, 2 * lines, window_s=20)
         for number, batch in enumerate(periods):
-            admission.advance(10 + 10 * number)
+            admission.advance_clock(10 + 10 * number)
             add(admission, fids_of(batch))
         sides.append(admission)
     everyone = fids_of(range(81))
     estimates = []
     for admission in sides:
-        copied = counting(occurrences, 2 * lines, window_s=20)
+        copied = counting_filter(occurrences, 2 * lines, window_s=20)
         copied.apply(exported(admission), replace=True)
-        estimates.append(lone_estimates(copied, everyone))
-    merged = counting(occurrences, 2 * lines, window_s=20)
+        estimates.append(next_estimates(copied, everyone))
+    merged = counting_filter(occurrences, 2 * lines, window_s=20)
     merged.apply(exported(sides[0]), replace=True)
     other = exported(sides[1])
     before = other.cells.copy()
     merged.merge(other)
     assert np.array_equal(other.cells, before)
-    assert (lone_estimates(merged, everyone) >= np.maximum(*estimates)).all()
+    assert (next_estimates(merged, everyone) >= np.maximum(*estimates)).all()
     keys = [int(side.arrays[5][KEYS]) for side in sides]
     assert int(merged.arrays[5][KEYS]) == max(keys)
 
 
-def lone_estimates(admission: AdmissionFilter, fids: U64) -> I64:
+def next_estimates(admission: AdmissionFilter, fids: U64) -> I64:
     """What each fid's next occurrence would be estimated at, were it the next to come."""
     state = exported(admission)
     estimates = np.zeros(len(fids), np.int64)
@@ -239,8 +243,8 @@ def lone_estimates(admission: AdmissionFilter, fids: U64) -> I64:
 
 
 def test_merging_an_empty_state_changes_nothing() -> None:
-    left, empty = counting(300), counting(300)
-    left.advance(50)
+    left, empty = counting_filter(300), counting_filter(300)
+    left.advance_clock(50)
     add(left, fids_of(range(300)))
     before = exported(left)
     left.merge(exported(empty))
@@ -252,9 +256,9 @@ def test_merging_an_empty_state_changes_nothing() -> None:
 def test_non_counting_filter_has_no_state() -> None:
     admission = AdmissionFilter({1: AdmitWithProbability(0.5), 2: AdmitAll(), 3: AdmitAfter(1)})
     assert admission.export() is None
-    assert admission.delta() is None
+    assert admission.take_delta() is None
     assert admission.allocated_bytes == 64
-    other = counting()
+    other = counting_filter()
     add(other, fids_of(range(100)))
     admission.apply(exported(other), replace=True)
     admission.merge(exported(other))
@@ -280,7 +284,7 @@ def damaged_states(state: FilterDelta) -> list[FilterDelta]:
 
 @pytest.mark.parametrize("number", range(10))
 def test_a_damaged_state_is_rejected_and_changes_nothing(number: int) -> None:
-    admission = counting()
+    admission = counting_filter()
     add(admission, fids_of(range(100)))
     state = exported(admission)
     damaged = damaged_states(state)[number]
@@ -291,7 +295,9 @@ def test_a_damaged_state_is_rejected_and_changes_nothing(number: int) -> None:
     assert same(exported(admission), state)
 
 
-@pytest.mark.parametrize("other", [counting(3, 4096), counting(300)], ids=["lines", "cells"])
+@pytest.mark.parametrize(
+    "other", [counting_filter(3, 4096), counting_filter(300)], ids=["lines", "cells"]
+)
 def test_a_state_of_another_configuration_is_rejected(other: AdmissionFilter) -> None:
     with pytest.raises(SpecError, match="remembered_fids"):
-        counting().apply(exported(other), replace=True)
+        counting_filter().apply(exported(other), replace=True)

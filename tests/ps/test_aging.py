@@ -11,7 +11,7 @@ from tests.ps.kalman_reference import Filter, Log, shard_of
 from trilith.base.errors import SpecError
 from trilith.job import parse_job
 from trilith.job.model_spec import TrainedModel
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
@@ -20,7 +20,7 @@ from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.per_example.working_copy import WorkingCopy
 from trilith.ps.shard.shard import Shard, ShardSpec
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 
@@ -33,7 +33,7 @@ INITIAL_VARIANCE = (2 / DIM) ** 0.5
 
 
 def per_example(shard):
-    return shard.learn_examples
+    return shard.train_examples
 
 
 def per_batch(shard):
@@ -141,7 +141,7 @@ def test_mature_embeddings_train_like_the_reference(dim):
     weights = np.float32([[row.w, *row.v] for row in rows])
     state = np.float32([[row.variance, row.trace, row.spread] for row in rows])
     shard.table("t").upsert(fids, weights, state, np.zeros(len(fids), np.uint32))
-    shard.learn_examples(examples)
+    shard.train_examples(examples)
     for example in zip(
         log.fields, log.inputs, log.labels.tolist(), log.weights.tolist(), strict=True
     ):
@@ -158,7 +158,9 @@ def test_decay_stops_the_growth_of_a_dense_accumulator():
     for _ in range(300):
         store.apply({"d": np.float32([1, 0])})
     np.testing.assert_allclose(store.export()["d"].state, [20.1, 0.1], rtol=1e-5)
-    np.testing.assert_array_equal(store.lend("d")[2], AdaGrad(decay=0.05 / 64).hyper())
+    np.testing.assert_array_equal(
+        store.kernel_args("d")[2], AdaGrad(decay=0.05 / 64).hyperparameters()
+    )
 
 
 @pytest.mark.parametrize(("optimizer", "key"), [(AdaGrad, "decay"), (Kalman, "variance_floor")])
@@ -174,15 +176,15 @@ def test_a_fraction_out_of_range_is_rejected(optimizer, key, value):
 )
 def test_new_stores_keep_adapting_and_released_stores_can_opt_in(is_released, given, adapts):
     def plan_with(**train):
-        return resolve(
+        return resolve_plan(
             parse_job(job_text(model={"kind": "deepfm"}, tables={}, dense={}, train=train))
         )
 
     plan, before = plan_with(keep_adapting=given), plan_with(keep_adapting=False)
     if is_released:
-        released = TrainedModel(replace(describe(before.shards), recipe=None))
-        plan, before = plan.fitted(released), before.fitted(released)
+        released = TrainedModel(replace(describe_model(before.shards), recipe=None))
+        plan, before = plan.with_stored_model(released), before.with_stored_model(released)
     [shard] = plan.shards
     [layer] = (variable for variable in shard.dense if variable.name == "mlp.0.weight")
     assert (shard.tables[0].optimizer.variance_floor > 0) == (layer.optimizer.decay > 0) == adapts
-    assert describe(plan.shards) == describe(before.shards)
+    assert describe_model(plan.shards) == describe_model(before.shards)

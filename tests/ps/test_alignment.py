@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from trilith.ps.net import messages
-from trilith.ps.shard.alignment import Aligner, Membership, Report, Trained, Window
+from trilith.ps.shard.alignment import Aligner, Membership, Report, TrainedProgress, Window
 
 TIMEOUT_S = 15.0
 BATCH = 64
@@ -28,7 +28,9 @@ class Job:
             own = partitions or (name,)
             member = Membership(own, self._count, stage, BATCH, self._drift_ticks, TIMEOUT_S)
         report = Report(key, state, ticks, ticks[-1] if ticks else 0, is_live, member)
-        return self.aligner.report(report, self.now_s, Trained(self.records, self.event_ts_us))
+        return self.aligner.report(
+            report, self.now_s, TrainedProgress(self.records, self.event_ts_us)
+        )
 
     def ask(self, name, *ticks, **options):
         return self.report(name, "waiting", *ticks, **options)
@@ -220,10 +222,10 @@ def test_no_batch_reads_a_later_tick_under_any_schedule(seed):
 )
 def test_reports_and_windows_round_trip_through_serialization(report):
     requested = messages.TargetShard(0, 2, 5)
-    assert messages.read_align_request(messages.align_request(requested, report, 9)) == (
+    assert messages.decode_align_request(messages.encode_align_request(requested, report, 9)) == (
         requested,
         report,
         9,
     )
     for window in (None, Window(-1), Window(8, 16, has_barrier=True, is_behind=True)):
-        assert messages.read_window_response(messages.window_response(window)) == window
+        assert messages.decode_align_response(messages.encode_align_response(window)) == window

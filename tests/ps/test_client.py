@@ -18,9 +18,9 @@ from trilith.base.errors import (
     UnknownTableError,
 )
 from trilith.ps.client import RoutingClient
-from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients
-from trilith.ps.shard.buckets import bucket_of, dense_owner, even_shard_map
-from trilith.ps.shard.handle import Done
+from trilith.ps.messages import PulledWeights, Push, PushReceipt, RowGradients
+from trilith.ps.shard.buckets import dense_owner, even_shard_map, fid_buckets
+from trilith.ps.shard.handle import CompletedCall
 from trilith.ps.stream import Positions, Span
 
 if TYPE_CHECKING:
@@ -99,11 +99,11 @@ class DictShard:
     def positions(self) -> Positions:
         return dict(self.reached)
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
-        return Done(Pulled(self.pull(fids), self.pull_dense() if dense else {}))
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[PulledWeights]:
+        return CompletedCall(PulledWeights(self.pull(fids), self.pull_dense() if dense else {}))
 
     def begin_push(self, push: Push) -> PendingCall[PushReceipt]:
-        return Done(self.push(push))
+        return CompletedCall(self.push(push))
 
     def fence(self, owners: Mapping[str, int]) -> None:
         self.owners |= owners
@@ -119,7 +119,7 @@ class LateShard(DictShard):
         super().__init__(dense)
         self.log = log
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Later[Pulled]:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Later[PulledWeights]:
         begin = super().begin_pull
         return Later(self.log, "pull", lambda: begin(fids, dense=dense).result())
 
@@ -262,7 +262,7 @@ def test_calls_in_flight_are_collected_by_another_thread_in_any_order() -> None:
             )
         )
     pull = client.begin_pull({"items": np.arange(20, dtype=np.uint64)}, dense=False)
-    found: list[Pulled] = []
+    found: list[PulledWeights] = []
     receipts: list[PushReceipt] = []
 
     def collect() -> None:
@@ -366,7 +366,7 @@ def test_empty_pull_returns_zero_rows_of_the_correct_width(shards: int) -> None:
 def test_fids_are_spread_evenly_over_buckets() -> None:
     for slot in (0, 3, 65_535):
         fids = np.arange(102_400, dtype=np.uint64) | np.uint64(slot << 48)
-        counts = np.bincount(bucket_of(fids), minlength=1024)
+        counts = np.bincount(fid_buckets(fids), minlength=1024)
         assert counts.min() > 50
         assert counts.max() < 160
 

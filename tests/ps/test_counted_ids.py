@@ -7,7 +7,7 @@ import numpy as np
 from trilith.ps.features import FeatureDescription
 from trilith.ps.kernels import counters
 from trilith.ps.state import counters as read
-from trilith.ps.state.counters import WindowedCounters, decode_counters, parts_of
+from trilith.ps.state.counters import WindowedCounters, decode_counters, encode_parts
 from trilith.worker.kernels.popularity import BINS, score_by_clicks
 
 HOUR = WindowedCounters(2, (3_600,))
@@ -27,7 +27,7 @@ def rows_of(times_s: list[int], clicked: list[bool]) -> np.ndarray:
         rows.reshape(-1),
         np.empty(0, np.uint32),
         HOUR.layout,
-        HOUR.panes,
+        HOUR.window_ticks,
         np.empty((2, n), np.float32),
         np.zeros((2, 2, BINS), np.int64),
     )
@@ -41,7 +41,7 @@ def test_counter_row_decodes_to_its_counts() -> None:
     assert found.counts[0, 0].tolist() == [2 + 3 / 2, 1 + 1 / 2]
     assert found.first_s.tolist() == [0]
     assert found.last_s.tolist() == [[5_400, 3_600]]
-    text = found.in_words(0, 5_400 + 86_400)
+    text = found.describe_row(0, 5_400 + 86_400)
     assert text == "views 4 in 1h; label 1 2 in 1h; first seen 1 d ago, last 1 d ago"
 
 
@@ -66,11 +66,11 @@ def test_decoded_means_match_the_added_numbers() -> None:
     for value, row in zip(numbers, (0, 0, 0, 1), strict=True):
         single = np.zeros((1, counter.layout.width), np.uint32)
         single[0, counters.LAST] = 1
-        single[0, at : at + 2 * counters.PARTS : 2] = parts_of(np.array([value]))[0]
-        counters.add_counters(rows[row], single[0], counter.layout, counter.panes)
+        single[0, at : at + 2 * counters.PARTS : 2] = encode_parts(np.array([value]))[0]
+        counters.add_counters(rows[row], single[0], counter.layout, counter.window_ticks)
     found = decode_counters(counter, rows.view(np.float32), None, 0)
     assert found.means[:, 0, 0].tolist() == [numbers[:3].mean(), 4.0]
-    assert "mean stars 4 in 1h" in found.in_words(1, 0)
+    assert "mean stars 4 in 1h" in found.describe_row(1, 0)
 
 
 def test_constants_match_the_kernels() -> None:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from tests.ps.counter_reference import Event, Events
 from trilith.base.errors import SpecError
 from trilith.ps.kernels.counters import add_counters
-from trilith.ps.state.counters import LARGEST_NUMBER, WindowedCounters, parts_of
+from trilith.ps.state.counters import LARGEST_NUMBER, WindowedCounters, encode_parts
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U32
@@ -49,10 +49,10 @@ def histories(draw: st.DrawFn, parts: int) -> tuple[WindowedCounters, list[list[
     ]
 
 
-def added(counter: WindowedCounters, row: U32, more: U32) -> U32:
+def merge_rows(counter: WindowedCounters, row: U32, more: U32) -> U32:
     """The sum of two rows."""
     row = row.copy()
-    add_counters(row, more.copy(), counter.layout, counter.panes)
+    add_counters(row, more.copy(), counter.layout, counter.window_ticks)
     return row
 
 
@@ -65,7 +65,7 @@ def test_adding_counter_rows_equals_counting_sequentially(
     reported: tuple[WindowedCounters, list[list[Event]]],
 ) -> None:
     counter, (before, after) = reported
-    found = added(counter, row_of(counter, before), row_of(counter, after))
+    found = merge_rows(counter, row_of(counter, before), row_of(counter, after))
     assert found.tolist() == row_of(counter, before + after).tolist()
 
 
@@ -75,9 +75,9 @@ def test_row_addition_is_commutative_and_associative(
 ) -> None:
     counter, parts = reported
     one, two, three = (row_of(counter, part) for part in parts)
-    assert added(counter, one, two).tolist() == added(counter, two, one).tolist()
-    left = added(counter, added(counter, one, two), three)
-    assert left.tolist() == added(counter, one, added(counter, two, three)).tolist()
+    assert merge_rows(counter, one, two).tolist() == merge_rows(counter, two, one).tolist()
+    left = merge_rows(counter, merge_rows(counter, one, two), three)
+    assert left.tolist() == merge_rows(counter, one, merge_rows(counter, two, three)).tolist()
 
 
 @given(histories(5))
@@ -87,8 +87,8 @@ def test_zero_row_is_the_identity_for_addition(
     counter, parts = reported
     nothing = np.zeros(counter.layout.width, np.uint32)
     rows = [row_of(counter, part) for part in parts]
-    whole = reduce(lambda row, more: added(counter, row, more), rows, nothing)
-    assert added(counter, whole, nothing).tolist() == whole.tolist()
+    whole = reduce(lambda row, more: merge_rows(counter, row, more), rows, nothing)
+    assert merge_rows(counter, whole, nothing).tolist() == whole.tolist()
     assert whole.tolist() == row_of(counter, [event for part in parts for event in part]).tolist()
 
 
@@ -96,7 +96,7 @@ def test_counts_saturate_at_the_push_limit() -> None:
     counter = WindowedCounters(2, (10, 60))
     row = row_of(counter, [Event(7, (True,), 5)] * 3)
     for _ in range(40):
-        row = added(counter, row, row)
+        row = merge_rows(counter, row, row)
     assert row[counter.layout.counts_at :].max() == 1 << 30
     assert np.isfinite(row.view(np.float32)).all()
 
@@ -104,7 +104,7 @@ def test_counts_saturate_at_the_push_limit() -> None:
 @given(st.lists(numbers | st.just(math.nan), min_size=1))
 def test_number_encoding_matches_a_single_event_row(given: list[float]) -> None:
     counter = WindowedCounters(1, (10,), ("rating",))
-    for number, parts in zip(given, parts_of(np.array(given)), strict=True):
+    for number, parts in zip(given, encode_parts(np.array(given)), strict=True):
         event = Event(1, numbers=(None if math.isnan(number) else number,))
         assert (
             row_of(counter, [event])[
@@ -119,7 +119,7 @@ def test_sums_do_not_overflow_or_exceed_the_push_limit() -> None:
     for number in (LARGEST_NUMBER, -LARGEST_NUMBER):
         row = row_of(counter, [Event(7, numbers=(number,))])
         for _ in range(32):
-            row = added(counter, row, row)
+            row = merge_rows(counter, row, row)
         parts = [
             int(part) for part in row[counter.layout.counts_at + 2 : counter.layout.order_at : 2]
         ]

@@ -7,7 +7,7 @@ from collections import deque
 import numpy as np
 import pytest
 
-from tests.ps.net.frames import carried
+from tests.ps.net.frames import round_trip
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
@@ -15,7 +15,7 @@ from trilith.ps.messages import Origin, Push, RowGradients
 from trilith.ps.net import messages
 from trilith.ps.optimizers import AdaGrad, Adam, FtrlProximal, Kalman, RunningMean, Sgd
 from trilith.ps.optimizers.initializers import Initializer
-from trilith.ps.shard.delay import compensated, projections
+from trilith.ps.shard.delay import compensate_stale, row_dot_products
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
@@ -28,19 +28,21 @@ def test_correction_matches_the_outer_product_hessian():
     grads, pulled = rng.normal(0, 0.3, (2, 50, 5)).astype(np.float32)
     now = pulled + rng.normal(0, 0.02, pulled.shape).astype(np.float32)
     counts = np.full(50, 100, np.uint32)
-    given = RowGradients(np.arange(50, dtype=np.uint64), grads, counts, projections(grads, pulled))
+    given = RowGradients(
+        np.arange(50, dtype=np.uint64), grads, counts, row_dot_products(grads, pulled)
+    )
     expected = [
         g + FIELDS * np.outer(g, g) @ move for g, move in zip(grads, now - pulled, strict=True)
     ]
-    np.testing.assert_allclose(compensated(given, now, FIELDS).grads, expected, atol=1e-5)
-    assert compensated(given, pulled, FIELDS).grads.tobytes() == grads.tobytes()
+    np.testing.assert_allclose(compensate_stale(given, now, FIELDS).grads, expected, atol=1e-5)
+    assert compensate_stale(given, pulled, FIELDS).grads.tobytes() == grads.tobytes()
 
 
 def test_the_correction_limits_the_curvature_and_the_factor():
     grads, counts = np.full((3, 1), 2, np.float32), np.full(3, 4, np.uint32)
     given = RowGradients(np.arange(3, dtype=np.uint64), grads, counts, np.zeros(3, np.float32))
     # Four examples have a curvature of at most 1, although the squared gradient is 4.
-    found = compensated(given, np.array([[0.5], [9], [-9]], np.float32), 1)
+    found = compensate_stale(given, np.array([[0.5], [9], [-9]], np.float32), 1)
     assert found.grads.tolist() == [[2.5], [4], [-2]]
 
 
@@ -51,7 +53,7 @@ def test_the_correction_is_bounded(gradient, move):
     given = RowGradients(
         np.ones(1, np.uint64), grads, np.ones(1, np.uint32), np.zeros(1, np.float32)
     )
-    found = compensated(given, np.full((1, 3), move, np.float32), FIELDS).grads
+    found = compensate_stale(given, np.full((1, 3), move, np.float32), FIELDS).grads
     assert (np.abs(found) <= 2 * grads).all()
 
 
@@ -72,7 +74,7 @@ def test_running_means_count_every_push():
     store = DenseStore([DenseSpec("rate", (2,), RunningMean())], seed=1)
     for version, mean in enumerate((0.0, 1.0)):
         store.apply({"rate": np.float32([10, mean])}, Origin((0,), 0.5, FIELDS), version)
-    assert store.values()["rate"].tolist() == [20, 0.5]
+    assert store.copy_weights()["rate"].tolist() == [20, 0.5]
 
 
 def test_a_delayed_push_does_not_undo_a_restored_variable():
@@ -81,7 +83,7 @@ def test_a_delayed_push_does_not_undo_a_restored_variable():
     other.apply({"w": np.float32([-10])})
     store.restore(other.export())
     store.apply({"w": np.float32([1])}, Origin((0,), 1.0, FIELDS), 1)
-    assert store.values()["w"].tolist() == [9]
+    assert store.copy_weights()["w"].tolist() == [9]
 
 
 def trained(workers, *, compensates):
@@ -103,7 +105,7 @@ def trained(workers, *, compensates):
         grads = np.bincount(places.ravel(), np.repeat(p - labels, FIELDS)).astype(np.float32)[
             :, None
         ]
-        own = projections(grads, rows) if compensates else None
+        own = row_dot_products(grads, rows) if compensates else None
         gradients = {"t": RowGradients(fids, grads, counts.astype(np.uint32), own)}
         origin = Origin(pulled.versions, 1.0, FIELDS)
         in_flight.append(Push((Span("p", at, at + 1),), 0, rows=gradients, origin=origin))
@@ -126,6 +128,6 @@ def test_delayed_push_round_trips_through_serialization():
         np.arange(3, dtype=np.uint64), grads, np.ones(3, np.uint32), np.float32([1, 2, 3])
     )
     push = Push((Span("p", 0, 1),), 0, rows={"t": rows}, origin=Origin((7,), 0.25, FIELDS))
-    found = messages.read_push_request(carried(messages.push_request(push)))
+    found = messages.decode_push_request(round_trip(messages.encode_push_request(push)))
     assert found.origin == push.origin
     assert found.rows["t"].projections.tolist() == [1, 2, 3]

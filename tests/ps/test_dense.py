@@ -23,11 +23,11 @@ def ones() -> dict[str, np.ndarray]:
 
 
 def test_initial_values_depend_only_on_seed_and_name() -> None:
-    first = DenseStore(SPECS, seed=7).values()
-    other_order = DenseStore(reversed(SPECS), seed=7).values()
+    first = DenseStore(SPECS, seed=7).copy_weights()
+    other_order = DenseStore(reversed(SPECS), seed=7).copy_weights()
     assert all(np.array_equal(first[name], other_order[name]) for name in first)
-    assert not np.array_equal(first["w"], DenseStore(SPECS, seed=8).values()["w"])
-    renamed = DenseStore([DenseSpec("v", (3, 4), AdaGrad(), init_scale=0.5)], seed=7).values()
+    assert not np.array_equal(first["w"], DenseStore(SPECS, seed=8).copy_weights()["w"])
+    renamed = DenseStore([DenseSpec("v", (3, 4), AdaGrad(), init_scale=0.5)], seed=7).copy_weights()
     assert not np.array_equal(first["w"], renamed["v"])
     assert np.abs(first["w"]).max() < 0.5
     assert len(np.unique(first["w"])) == 12
@@ -36,14 +36,14 @@ def test_initial_values_depend_only_on_seed_and_name() -> None:
 
 def test_values_have_their_shapes_and_belong_to_the_caller() -> None:
     store = DenseStore(SPECS, seed=7)
-    values = store.values()
+    values = store.copy_weights()
     assert {name: value.shape for name, value in values.items()} == {
         "w": (3, 4),
         "b": (4,),
         "scalar": (),
     }
     values["b"][:] = 9.0
-    assert not store.values()["b"].any()
+    assert not store.copy_weights()["b"].any()
 
 
 def test_dense_variable_is_updated_like_a_row_of_the_same_size() -> None:
@@ -54,7 +54,7 @@ def test_dense_variable_is_updated_like_a_row_of_the_same_size() -> None:
         grads = rng.standard_normal((2, 5), dtype=np.float32)
         store.apply({"w": grads})
         row.apply(grads.reshape(-1).copy())
-    assert store.values()["w"].tobytes() == row.weights.tobytes()
+    assert store.copy_weights()["w"].tobytes() == row.weights.tobytes()
 
 
 def test_transposed_gradient_equals_its_contiguous_copy() -> None:
@@ -62,7 +62,7 @@ def test_transposed_gradient_equals_its_contiguous_copy() -> None:
     grads = np.arange(6, dtype=np.float32).reshape(3, 2).T
     left.apply({"w": grads})
     right.apply({"w": grads.copy()})
-    assert np.array_equal(left.values()["w"], right.values()["w"])
+    assert np.array_equal(left.copy_weights()["w"], right.copy_weights()["w"])
 
 
 def test_seal_lists_variables_changed_since_the_last_seal() -> None:
@@ -115,12 +115,12 @@ def test_unusable_gradients_are_rejected(
 
 def test_restoring_another_shape_or_optimizer_changes_nothing() -> None:
     store = DenseStore(SPECS, seed=7)
-    before = store.values()
+    before = store.copy_weights()
     for spec in (DenseSpec("b", (5,), Sgd()), DenseSpec("b", (4,), AdaGrad())):
         other = DenseStore([DenseSpec("w", (3, 4), AdaGrad()), spec], seed=1)
         with pytest.raises(ShapeError, match="'b'"):
             store.restore(other.export())
-    assert np.array_equal(store.values()["w"], before["w"])
+    assert np.array_equal(store.copy_weights()["w"], before["w"])
 
 
 def test_invalid_specs_are_rejected() -> None:

@@ -10,7 +10,13 @@ import pytest
 from trilith.base.errors import NonFiniteGradientError, ShapeError, SpecError
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense import slices as dense_slices
-from trilith.ps.dense.slices import MIN_SLICED_SIZE, Slice, join_deltas, join_on_read, slice_of
+from trilith.ps.dense.slices import (
+    MIN_SLICED_SIZE,
+    Slice,
+    join_deltas,
+    join_lazily,
+    parse_slice_key,
+)
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Origin, Push
 from trilith.ps.optimizers import OPTIMIZERS, AdaGrad, Adam, RunningMean
@@ -117,8 +123,8 @@ def test_an_invalid_gradient_changes_no_slice() -> None:
 
 def test_slice_keys_are_unique_and_cannot_collide_with_variable_names() -> None:
     piece = Slice("layers[0].weight", SHAPE, 2, 3)
-    assert slice_of(piece.key) == piece
-    assert slice_of(piece.name) is None
+    assert parse_slice_key(piece.key) == piece
+    assert parse_slice_key(piece.name) is None
     with pytest.raises(SpecError, match="reserved for slices"):
         replace(DenseSpec("w", SHAPE, AdaGrad()), name=piece.key)
 
@@ -127,15 +133,15 @@ def test_a_replica_joins_slices_again_only_if_one_was_replaced() -> None:
     first, second = (Slice("w", (2, 2), shard, 2).key for shard in range(2))
     old = {"w": np.zeros((2, 2), np.float32)}
     held = {first: np.array([1, 2], np.float32)}
-    assert "w" not in join_on_read(held, {})
-    migrating = join_on_read(held, old)
+    assert "w" not in join_lazily(held, {})
+    migrating = join_lazily(held, old)
     assert migrating["w"] is old["w"]
 
     held[second] = np.array([3, 4], np.float32)
-    joined = join_on_read(held, migrating)
+    joined = join_lazily(held, migrating)
     assert joined["w"].tolist() == [[1, 2], [3, 4]]
-    assert join_on_read(held, joined)["w"] is joined["w"]
+    assert join_lazily(held, joined)["w"] is joined["w"]
 
     held[first] = np.array([5, 6], np.float32)
-    assert join_on_read(held, joined)["w"].tolist() == [[5, 6], [3, 4]]
+    assert join_lazily(held, joined)["w"].tolist() == [[5, 6], [3, 4]]
     assert joined["w"].tolist() == [[1, 2], [3, 4]]

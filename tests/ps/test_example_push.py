@@ -61,12 +61,12 @@ WRONG: dict[str, tuple[Callable[[ExamplePush], ExamplePush], type[PsError]]] = {
 def test_invalid_examples_change_nothing(what: str) -> None:
     spoil, error = WRONG[what]
     shard, stream = shard_of(), Stream(13)
-    shard.learn_examples(stream.examples(0, 100))
+    shard.train_examples(stream.examples(0, 100))
     before = shard.digest()
     with pytest.raises(error):
-        shard.learn_examples(spoil(stream.examples(100, 200)))
+        shard.train_examples(spoil(stream.examples(100, 200)))
     assert shard.digest() == before
-    assert shard.learn_examples(stream.examples(100, 200)) is not None
+    assert shard.train_examples(stream.examples(100, 200)) is not None
 
 
 def test_arrays_need_not_be_contiguous() -> None:
@@ -81,7 +81,7 @@ def test_arrays_need_not_be_contiguous() -> None:
         inputs=np.asfortranarray(examples.inputs),
         labels=np.repeat(examples.labels, 2)[::2],
     )
-    found, expected = other.learn_examples(strided), plain.learn_examples(examples)
+    found, expected = other.train_examples(strided), plain.train_examples(examples)
     assert found is not None
     assert expected is not None
     assert found.tobytes() == expected.tobytes()
@@ -97,14 +97,14 @@ def test_nan_prediction_causes_no_update() -> None:
 
     def show(begin: int, inputs: F32, label: float) -> F32 | None:
         n = len(inputs)
-        return shard.learn_examples(
+        return shard.train_examples(
             ExamplePush(
                 (Span("p", begin, begin + n),), 0, 0, 0, "t", "linear",
                 fids_of([1] * n), np.arange(n + 1), None, inputs, np.full(n, label, np.float32),
             )
         )  # fmt: skip
 
-    words = shard._dense.lend("linear")[1]
+    words = shard._dense.kernel_args("linear")[1]
     words[:] = [0, 3e38, -3e38]
     found = show(0, large[1:], 0.0)
     assert found is not None
@@ -120,14 +120,14 @@ def test_nan_prediction_causes_no_update() -> None:
 def test_per_example_training_requires_zero_initialized_rows_of_width_one() -> None:
     for changes in ({"width": 2}, {"initializer": Initializer("normal", 0.1)}):
         with pytest.raises(SpecError):
-            shard_of(**changes).learn_examples(Stream(1).examples(0, 10))
+            shard_of(**changes).train_examples(Stream(1).examples(0, 10))
 
 
 def test_empty_batch_is_accepted() -> None:
     shard = shard_of()
     stream = Stream(15)
     nothing = replace(stream.examples(0, 0), spans=(Span("p", 0, 10),))
-    found = shard.learn_examples(nothing)
+    found = shard.train_examples(nothing)
     assert found is not None
     assert found.size == 0
     assert shard.positions() == {"p": 10}

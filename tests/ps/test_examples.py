@@ -39,7 +39,7 @@ def test_per_example_training_matches_the_reference_kalman_filter(
     shard = shard_of(dim, slots if admit_after > 1 else ())
     reference = Filter(dim, shard_of(dim), admit_after)
     found = np.concatenate(
-        [shard.learn_examples(log.examples(at, at + 50)) for at in range(0, 300, 50)]
+        [shard.train_examples(log.examples(at, at + 50)) for at in range(0, 300, 50)]
     )
     for i in range(log.size):
         p = reference.learn(
@@ -62,7 +62,7 @@ def test_per_example_training_matches_the_reference_kalman_filter(
 def test_other_losses_match_the_reference_kalman_filter(loss: int) -> None:
     log, shard = Log(5, 300, ragged=True, weighted=True), shard_of(4)
     reference = Filter(4, shard_of(4), loss=loss)
-    found = shard.learn_examples(replace(log.examples(0, 300), loss=loss))
+    found = shard.train_examples(replace(log.examples(0, 300), loss=loss))
     assert found is not None
     for i in range(log.size):
         p = reference.learn(
@@ -80,7 +80,7 @@ def test_regression_training_matches_the_reference(loss: int, scale: float) -> N
     labels[:3] = 0.0
     reference = Filter(4, shard_of(4), loss=loss)
     examples = replace(log.examples(0, 300), loss=loss, labels=labels, known="amounts")
-    found = shard.learn_examples(examples)
+    found = shard.train_examples(examples)
     assert found is not None
     for i in range(log.size):
         expected = reference.learn(
@@ -98,7 +98,7 @@ def test_a_run_of_steps_equals_one_push_for_each_example(dim: int, admit_after: 
     slots = tuple(SlotPolicy(f + 1, admission=AdmitAfter(admit_after)) for f in range(FIELDS))
     pushed, stepped = shard_of(dim, slots), shard_of(dim, slots)
     example = copy.deepcopy(log.examples(0, 1))
-    steps, n_predicted = stepped.steps(example), 0
+    steps, n_predicted = stepped.begin_steps(example), 0
     for at in range(log.size):
         single = replace(log.examples(at, at + 1), event_ts_us=at * 400_000)
         example.fids[:], example.inputs[:], example.labels[:] = (
@@ -107,9 +107,9 @@ def test_a_run_of_steps_equals_one_push_for_each_example(dim: int, admit_after: 
             single.labels,
         )
         has_rows = pushed.table("t").contains(single.fids).all()
-        [expected] = pushed.learn_examples(single)
+        [expected] = pushed.train_examples(single)
         assert steps.predict() == (expected if has_rows else None)
-        assert steps.learn(single.event_ts_us) == expected
+        assert steps.train_one(single.event_ts_us) == expected
         n_predicted += has_rows
     steps.finish(Span("p", 0, log.size))
     assert 0 < n_predicted < log.size
@@ -121,11 +121,11 @@ def test_per_example_regression_requires_kalman_and_label_statistics() -> None:
     log, shard = Log(1, 10, ragged=False, weighted=False), shard_of(0)
     examples = replace(log.examples(0, 10), loss=SQUARED, known="nothing")
     with pytest.raises(ShapeError, match="needs the dense variable 'nothing'"):
-        shard.learn_examples(examples)
+        shard.train_examples(examples)
     table = TableSpec("t", 1, AdaGrad())
     plain = Shard(ShardSpec("m", (table,), (DenseSpec("linear", (1 + INPUTS,), AdaGrad()),)))
     with pytest.raises(SpecError, match="needs kalman"):
-        plain.learn_examples(examples)
+        plain.train_examples(examples)
 
 
 @settings(deadline=None, max_examples=20)
@@ -133,9 +133,9 @@ def test_per_example_regression_requires_kalman_and_label_statistics() -> None:
 def test_training_is_independent_of_batch_boundaries(seed: int, cut: int) -> None:
     log = Log(seed, 100, ragged=True, weighted=True)
     whole, parts = shard_of(4), shard_of(4)
-    whole.learn_examples(log.examples(0, 100))
+    whole.train_examples(log.examples(0, 100))
     for begin, end in ((0, cut), (cut, 100)):
-        parts.learn_examples(log.examples(begin, end))
+        parts.train_examples(log.examples(begin, end))
     assert whole.table("t").export().weights.tobytes() == (
         parts.table("t").export().weights.tobytes()
     )
@@ -148,7 +148,7 @@ def test_rate_of_one_in_a_thousand_is_learned_and_stays_stable() -> None:
     labels = np.zeros(n, np.float32)
     labels[::1_000] = 1.0
     fids = np.tile(np.array([f + 1 << 48 for f in range(FIELDS)], np.uint64), n)
-    shard.learn_examples(
+    shard.train_examples(
         ExamplePush(
             (Span("p", 0, n),),
             event_ts_us=0,
@@ -172,4 +172,4 @@ def test_examples_with_mismatched_fields_are_rejected() -> None:
     log = Log(1, 10, ragged=True, weighted=False)
     examples = log.examples(0, 10)
     with pytest.raises(ShapeError, match="field_offsets"):
-        shard.learn_examples(replace(examples, fields=2))
+        shard.train_examples(replace(examples, fields=2))

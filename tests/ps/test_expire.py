@@ -10,7 +10,7 @@ from trilith.ps.optimizers import Sgd
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 
 
-def make(ttl_s: int | None = 10, capacity_rows: int = 5_000) -> Table:
+def make_table(ttl_s: int | None = 10, capacity_rows: int = 5_000) -> Table:
     return Table(
         TableSpec(
             "t",
@@ -24,14 +24,14 @@ def make(ttl_s: int | None = 10, capacity_rows: int = 5_000) -> Table:
 
 @pytest.mark.parametrize(("now_s", "left"), [(0, 1), (109, 1), (110, 1), (111, 0)])
 def test_row_expires_once_its_ttl_is_exceeded(now_s: int, left: int) -> None:
-    table = make()
+    table = make_table()
     table.push(gradients(fids_of([5], slot=1)), now_s=100)
     assert table.expire(now_s=now_s, budget_rows=100) == 1 - left
     assert len(table) == left
 
 
 def test_each_slot_has_its_own_ttl() -> None:
-    table = make()
+    table = make_table()
     fids = np.concatenate([fids_of(range(100), slot) for slot in (0, 1, 2)])
     table.push(gradients(fids), now_s=0)
     assert table.expire(now_s=11, budget_rows=1_000) == 100
@@ -41,7 +41,7 @@ def test_each_slot_has_its_own_ttl() -> None:
 
 
 def test_row_seen_again_does_not_expire() -> None:
-    table = make()
+    table = make_table()
     table.push(gradients(fids_of(range(10), slot=1)), now_s=0)
     table.push(gradients(fids_of(range(5), slot=1)), now_s=8)
     assert table.expire(now_s=15, budget_rows=100) == 5
@@ -49,7 +49,7 @@ def test_row_seen_again_does_not_expire() -> None:
 
 
 def test_maximum_timestamps_do_not_overflow() -> None:
-    table = make(ttl_s=(1 << 32) - 1)
+    table = make_table(ttl_s=(1 << 32) - 1)
     table.push(gradients(fids_of([5], slot=1)), now_s=(1 << 32) - 2)
     assert table.expire(now_s=(1 << 32) - 1, budget_rows=100) == 0
     assert table.expire(now_s=1 << 40, budget_rows=100) == 0
@@ -62,7 +62,7 @@ def test_maximum_timestamps_do_not_overflow() -> None:
 
 @pytest.mark.parametrize("budget_rows", [1, 7, 64, 999, 1_000, 5_000])
 def test_expiry_sweep_covers_all_rows_with_any_budget(budget_rows: int) -> None:
-    table = make()
+    table = make_table()
     table.push(gradients(fids_of(range(1_000), slot=1)), now_s=0)
     calls = freed = 0
     while len(table):
@@ -77,7 +77,7 @@ def test_expiry_sweep_covers_all_rows_with_any_budget(budget_rows: int) -> None:
 def test_expiry_matches_a_python_reference() -> None:
     """Random times, a moving hand, and rows that come in between."""
     rng = np.random.default_rng(8)
-    table = make(ttl_s=20)
+    table = make_table(ttl_s=20)
     seen: dict[int, int] = {}
     for now_s in range(0, 400, 3):
         chosen = np.unique(rng.integers(0, 600, 25)).tolist()

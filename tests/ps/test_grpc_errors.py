@@ -6,12 +6,12 @@ from urllib.parse import quote
 
 import pytest
 
-from trilith.base.rpc.metadata import shortened
+from trilith.base.rpc.metadata import truncate_error
 
 
 @pytest.mark.parametrize("sign", ["a", "%", "\n", "é", "😀"])
 def test_error_message_with_any_characters_fits_in_a_header(sign: str) -> None:
-    found = shortened(f"not known: {sign * 5_000}")
+    found = truncate_error(f"not known: {sign * 5_000}")
     assert found.startswith(f"not known: {sign * 100}")
     assert found.endswith("...")
     # gRPC writes what is no printable ASCII as %XX; with the facts beside it, 8 KiB must do.
@@ -19,5 +19,5 @@ def test_error_message_with_any_characters_fits_in_a_header(sign: str) -> None:
 
 
 def test_short_error_message_is_unchanged() -> None:
-    assert shortened("100 % of 'é'") == "100 % of 'é'"
-    assert shortened("half of a pair: \ud83d") == "half of a pair: ?"
+    assert truncate_error("100 % of 'é'") == "100 % of 'é'"
+    assert truncate_error("half of a pair: \ud83d") == "half of a pair: ?"

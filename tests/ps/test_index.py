@@ -16,13 +16,13 @@ from tests.ps.fids import (
 )
 from trilith.ps.kernels import index
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard.buckets import bucket_of
+from trilith.ps.shard.buckets import fid_buckets
 from trilith.ps.state.label_counts import LabelCounts
-from trilith.ps.state.tables import add_label_counts, keep_embeddings
+from trilith.ps.state.tables import add_label_counts, ensure_embeddings
 from trilith.ps.table import Table, TableSpec
 
 
-def make(capacity_rows: int = 60_000) -> Table:
+def make_table(capacity_rows: int = 60_000) -> Table:
     return Table(TableSpec("t", 1, Sgd(learning_rate=1.0), capacity_rows=capacity_rows))
 
 
@@ -30,7 +30,7 @@ def counter(table: Table, which: int) -> int:
     return int(table._rows.arrays.counters[which])
 
 
-def check_whole(table: Table, fids: np.ndarray, absent: np.ndarray) -> None:
+def check_contents(table: Table, fids: np.ndarray, absent: np.ndarray) -> None:
     """All of fids are there, once; none of absent is."""
     assert len(table) == len(fids)
     assert table.contains(fids).all()
@@ -44,31 +44,31 @@ def test_reference_hash_matches_the_kernel_hash() -> None:
     rng = np.random.default_rng(1)
     edges = fids_of([0, 1, (1 << 64) - 1])
     fids = np.concatenate([edges, rng.integers(0, 1 << 64, 1_000, dtype=np.uint64)])
-    assert [mix64(fid) >> 54 for fid in fids.tolist()] == bucket_of(fids).tolist()
+    assert [mix64(fid) >> 54 for fid in fids.tolist()] == fid_buckets(fids).tolist()
     assert [unmix64(mix64(fid)) for fid in fids.tolist()] == fids.tolist()
-    assert set(bucket_of(fids_of(same_bucket(50, 77))).tolist()) == {77}
+    assert set(fid_buckets(fids_of(same_bucket(50, 77))).tolist()) == {77}
 
 
 @pytest.mark.parametrize("batch", [1, 31, 32, 33, 129, 5_000])
 def test_keys_are_found_through_every_split(batch: int) -> None:
     """From sixteen lines on, one split at a time; lookups of any number of groups."""
-    table = make()
+    table = make_table()
     fids = fids_of(range(batch * max(1, 2_000 // batch)))
     for begin in range(0, len(fids), batch):
         table.push(gradients(fids[begin : begin + batch]), now_s=0)
         assert table.contains(fids[: begin + batch]).all()
-    check_whole(table, fids, fids + np.uint64(1 << 40))
+    check_contents(table, fids, fids + np.uint64(1 << 40))
     assert counter(table, index.N_LINES) > index.FIRST_LINES
 
 
 def test_hundred_thousand_keys_give_a_high_load_factor() -> None:
-    table = make(150_000)
+    table = make_table(150_000)
     rng = np.random.default_rng(3)
     fids = np.unique(rng.integers(0, 1 << 64, 125_000, dtype=np.uint64))
     for begin in range(0, len(fids), 12_500):
         table.push(gradients(fids[begin : begin + 12_500]), now_s=0)
-    check_whole(table, fids, np.setdiff1d(rng.integers(0, 1 << 64, 1_000, np.uint64), fids))
-    (loaded := make(150_000)).load(table.export())
+    check_contents(table, fids, np.setdiff1d(rng.integers(0, 1 << 64, 1_000, np.uint64), fids))
+    (loaded := make_table(150_000)).load(table.export())
     assert len(fids) / (counter(loaded, index.N_LINES) * index.PLACES) > 0.85
     assert counter(table, index.STASHED) == counter(loaded, index.STASHED) == 0
 
@@ -86,7 +86,7 @@ def test_every_kind_of_update_keeps_a_small_index_sparse(write: str) -> None:
         elif write == "upsert":
             table.upsert(fids, rows, rows[:, :0], np.zeros(100, np.uint32))
         elif write == "keep":
-            keep_embeddings(table, fids, 0)
+            ensure_embeddings(table, fids, 0)
         else:
             add_label_counts(table, fids, rows, 0)
     assert table.contains(fids_of(range(4_000))).all()
@@ -105,26 +105,26 @@ ADVERSARIES = {
 @pytest.mark.parametrize("name", ADVERSARIES)
 def test_colliding_keys_can_all_be_found_and_removed(name: str) -> None:
     """The first of these once ran the index past its memory."""
-    table = make(1_000)
+    table = make_table(1_000)
     chosen = fids_of(ADVERSARIES[name])
     others = fids_of(range(500_000, 500_300))
     for part in np.array_split(chosen, 7):
         table.push(gradients(part), now_s=0)
     table.push(gradients(others), now_s=0)
-    check_whole(table, np.concatenate([chosen, others]), chosen + np.uint64(1))
+    check_contents(table, np.concatenate([chosen, others]), chosen + np.uint64(1))
     assert table.remove(chosen[::2]) == len(chosen[::2])
     assert not table.contains(chosen[::2]).any()
-    check_whole(table, np.concatenate([chosen[1::2], others]), chosen[::2])
+    check_contents(table, np.concatenate([chosen[1::2], others]), chosen[::2])
     table.push(gradients(chosen[::2]), now_s=0)
-    check_whole(table, np.concatenate([chosen, others]), chosen + np.uint64(1))
+    check_contents(table, np.concatenate([chosen, others]), chosen + np.uint64(1))
     assert table.remove(chosen) == len(chosen)
     assert counter(table, index.STASHED) == 0
-    check_whole(table, others, chosen)
+    check_contents(table, others, chosen)
 
 
 def test_forced_splits_stay_within_reserved_memory() -> None:
     capacity_rows = 1_000
-    table = make(capacity_rows)
+    table = make_table(capacity_rows)
     table.push(gradients(fids_of(same_line_and_tag(capacity_rows))), now_s=0)
     _, stash_at = index.index_bytes(capacity_rows)
     assert counter(table, index.N_LINES) * index.ROWS_PER_LINE <= stash_at

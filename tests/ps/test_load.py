@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 SPEC = TableSpec("t", 5, AdaGrad(), capacity_rows=60_000)
 
 
-def taught(fids: U64, spec: TableSpec = SPEC) -> Table:
+def make_trained_table(fids: U64, spec: TableSpec = SPEC) -> Table:
     table = Table(spec)
     grads = np.random.default_rng(3).standard_normal((len(fids), spec.width), dtype=np.float32)
     for now_s in (3, 4):
@@ -48,7 +48,7 @@ def none_changed(table: Table) -> bool:
 def test_loaded_rows_match_the_source_and_are_not_marked_changed(
     rows: int, reserved: int, fresh: bool
 ) -> None:
-    original = taught(fids_of(range(rows)))
+    original = make_trained_table(fids_of(range(rows)))
     table = Table(SPEC)
     table.reserve_rows(reserved)
     table.load(original.export(), fresh=fresh)
@@ -64,7 +64,7 @@ def test_loaded_rows_match_the_source_and_are_not_marked_changed(
 
 @pytest.mark.parametrize("fids", [same_line_and_tag(300), same_lines(60, 14)], ids=["tag", "lines"])
 def test_colliding_keys_are_loaded(fids: list[int]) -> None:
-    original = taught(fids_of(fids))
+    original = make_trained_table(fids_of(fids))
     table = Table(SPEC)
     table.reserve_rows(len(fids))
     table.load(original.export(), fresh=True)
@@ -76,7 +76,7 @@ def test_index_does_not_grow_within_its_reserved_capacity() -> None:
     table = Table(SPEC)
     table.reserve_rows(50_000)
     lines = int(table._rows.arrays.counters[index.N_LINES])
-    table.load(taught(fids_of(range(50_000))).export(), fresh=True)
+    table.load(make_trained_table(fids_of(range(50_000))).export(), fresh=True)
     assert int(table._rows.arrays.counters[index.N_LINES]) == lines
     assert 50_000 / (lines * index.PLACES) > 0.85
     table.reserve_rows(60_000)
@@ -86,9 +86,9 @@ def test_index_does_not_grow_within_its_reserved_capacity() -> None:
 
 
 def test_load_applies_removals_first_and_overwrites_existing_rows() -> None:
-    table = taught(fids_of(range(100)))
-    table.forget_changes()
-    later = taught(fids_of(range(50, 150)))
+    table = make_trained_table(fids_of(range(100)))
+    table.clear_changes()
+    later = make_trained_table(fids_of(range(50, 150)))
     later.push(gradients(fids_of(range(50, 150)), 1.0, 5), now_s=8)
     change = replace(later.export(), removed=fids_of(range(60)))
     table.load(change)
@@ -98,9 +98,9 @@ def test_load_applies_removals_first_and_overwrites_existing_rows() -> None:
 
 
 def test_load_preserves_earlier_pending_changes() -> None:
-    table = taught(fids_of(range(10)))
+    table = make_trained_table(fids_of(range(10)))
     table.remove(fids_of([3]))
-    table.load(taught(fids_of(range(5, 20))).export())
+    table.load(make_trained_table(fids_of(range(5, 20))).export())
     change = table.seal()
     assert sorted(change.fids.tolist()) == [0, 1, 2, 4, 5, 6, 7, 8, 9]
     assert change.removed.tolist() == [3]
@@ -108,7 +108,7 @@ def test_load_preserves_earlier_pending_changes() -> None:
 
 def test_a_load_that_does_not_fit_is_rejected() -> None:
     small = Table(replace(SPEC, capacity_rows=50))
-    change = taught(fids_of(range(51))).export()
+    change = make_trained_table(fids_of(range(51))).export()
     for fresh in (False, True):
         with pytest.raises(TableFullError):
             small.load(change, fresh=fresh)
@@ -119,7 +119,7 @@ def test_a_load_that_does_not_fit_is_rejected() -> None:
 
 def test_load_accepts_read_only_strided_and_unaligned_arrays() -> None:
     """As they come out of a file: none of them may compile a kernel of its own."""
-    original = taught(fids_of(range(500)))
+    original = make_trained_table(fids_of(range(500)))
     change = original.export()
     shifted = {
         name: np.frombuffer(b"\0" + getattr(change, name).tobytes(), np.uint8)[1:]
@@ -137,9 +137,9 @@ def test_load_accepts_read_only_strided_and_unaligned_arrays() -> None:
 
 
 def test_forgotten_changes_are_not_sealed_but_later_ones_are() -> None:
-    table = taught(fids_of(range(100)))
+    table = make_trained_table(fids_of(range(100)))
     table.remove(fids_of([7]))
-    table.forget_changes()
+    table.clear_changes()
     table.push(gradients(fids_of([5]), 1.0, 5), now_s=9)
     change = table.seal()
     assert (change.fids.tolist(), change.removed.tolist()) == ([5], [])

@@ -69,7 +69,7 @@ def test_base_model_logits_are_added_to_each_prediction() -> None:
     stream, reference = Stream(7), Reference()
     beneath = np.random.default_rng(7).normal(0, 2, stream.size).astype(np.float32)
     examples = replace(stream.examples(0, stream.size), logits=beneath)
-    found = shard_of().learn_examples(examples)
+    found = shard_of().train_examples(examples)
     assert found is not None
     for i in range(stream.size):
         own = slice(int(stream.offsets[i]), int(stream.offsets[i + 1]))
@@ -101,7 +101,7 @@ def test_a_row_made_by_one_example_is_seen_by_the_next() -> None:
         inputs=np.zeros((5, INPUTS), np.float32),
         labels=np.ones(5, np.float32),
     )
-    found = shard.learn_examples(examples)
+    found = shard.train_examples(examples)
     assert found is not None
     assert found[0] == 0.5
     assert (np.diff(found) > 0).all()
@@ -122,7 +122,7 @@ def test_duplicate_batch_is_applied_once() -> None:
     shard, stream = shard_of(), Stream(9)
     learn(shard, stream, 100)
     before = shard.digest()
-    assert shard.learn_examples(stream.examples(100, 200)) is None
+    assert shard.train_examples(stream.examples(100, 200)) is None
     assert shard.digest() == before
 
 
@@ -145,7 +145,7 @@ def test_fid_evicted_mid_example_does_not_update_its_reused_row() -> None:
     shard = Shard(ShardSpec("m", (table,), (DenseSpec("linear", (1,), Sgd(1e-9)),)))
 
     def show(step: int, fids: list[int], label: float) -> None:
-        shard.learn_examples(
+        shard.train_examples(
             ExamplePush(
                 (Span("p", step, step + 1),),
                 step * 1_000_000,
@@ -193,7 +193,7 @@ def test_frequent_new_fid_fits_in_a_nearly_full_table() -> None:
     learn(shard, stream, 50)
     assert len(shard.table("t")) == 1
     with pytest.raises(TableFullError):
-        shard_of(capacity_rows=1).learn_examples(Stream(12, size=50).examples(0, 50))
+        shard_of(capacity_rows=1).train_examples(Stream(12, size=50).examples(0, 50))
 
 
 @pytest.mark.parametrize(
@@ -228,7 +228,7 @@ def test_distinct_fid_fast_path_is_bit_identical(changes: dict[str, object]) -> 
             examples = stream.examples(
                 begin, end, values=False, event_ts_us=(begin // 64) * 1_000_000
             )
-            learned = shard.learn_examples(replace(examples, distinct=distinct))
+            learned = shard.train_examples(replace(examples, distinct=distinct))
             assert learned is not None
             parts.append(learned)
         found.append(np.concatenate(parts))

@@ -38,14 +38,14 @@ def row(entries: Iterable[Entry], most: int = MOST) -> F32:
 latest = KeepLatest().merge
 
 
-def added(rows: F32, more: F32) -> F32:
+def merge_rows(rows: F32, more: F32) -> F32:
     return AppendLatest().merge(rows.copy(), more)
 
 
-def together(*rows: F32) -> bytes:
+def merge_all(*rows: F32) -> bytes:
     found = rows[0]
     for more in rows[1:]:
-        found = added(found, more)
+        found = merge_rows(found, more)
     return found.tobytes()
 
 
@@ -56,13 +56,13 @@ def test_merged_rows_keep_the_latest_entries_in_any_order(
 ) -> None:
     a, b, c = map(row, (one, other, third))
     whole = row(one | other | third).tobytes()
-    assert together(a, b, c) == together(c, a, b) == together(a, added(b, c)) == whole
+    assert merge_all(a, b, c) == merge_all(c, a, b) == merge_all(a, merge_rows(b, c)) == whole
 
 
 @given(ENTRIES, ENTRIES)
 def test_duplicate_entries_change_nothing(one: set[Entry], other: set[Entry]) -> None:
     a, b = row(one), row(other)
-    assert together(a, b, b, a) == together(a, b)
+    assert merge_all(a, b, b, a) == merge_all(a, b)
 
 
 @given(ENTRY_KEYS, ENTRY_KEYS)

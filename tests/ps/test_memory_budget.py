@@ -13,12 +13,12 @@ from trilith.ps.optimizers import AdaGrad, Sgd
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.state.label_counts import LabelCounts
-from trilith.ps.state.tables import state_table
+from trilith.ps.state.tables import state_spec
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec, memory
 from trilith.serving.replica.row_store import ServingTable
 
-ROWS, STATE = TableSpec("rows", 1, Sgd(learning_rate=1.0)), state_table("@s", 1, Overwrite(), {})
+ROWS, STATE = TableSpec("rows", 1, Sgd(learning_rate=1.0)), state_spec("@s", 1, Overwrite(), {})
 # Each table has room for 1,000 rows of 32 bytes.
 SPEC = ShardSpec("m", (ROWS, STATE), memory_bytes=64_000)
 HOT = fids_of(range(10))
@@ -62,7 +62,7 @@ def test_one_table_evicts_while_another_rejects_new_ids(change):
 
 
 def test_a_copy_of_a_full_shard_keeps_the_limit(monkeypatch):
-    monkeypatch.setattr(memory, "table_bytes", lambda: 1 << 20)
+    monkeypatch.setattr(memory, "address_space_per_table", lambda: 1 << 20)
     copy = deepcopy(train(Shard(SPEC), range(120)))
     assert len(train(copy, range(150)).table("rows")) == 1_000
 
@@ -82,7 +82,7 @@ def test_a_full_shard_creates_no_embeddings_for_a_catalog():
 
 
 def test_shard_rejects_ids_before_exhausting_address_space(monkeypatch):
-    monkeypatch.setattr(memory, "table_bytes", lambda: 68 * 500)
+    monkeypatch.setattr(memory, "address_space_per_table", lambda: 68 * 500)
     assert len(train(Shard(SPEC), range(99)).table("rows")) == 450
 
 
@@ -137,7 +137,7 @@ def push_counts(shard, step, fids):
 
 @pytest.mark.parametrize("is_limited", [False, True])
 def test_pair_counts_keep_active_ids_at_max_rows_and_old_ids_at_the_limit(is_limited):
-    pairs = state_table("@pairs", 3, LabelCounts(2_000 if is_limited else 1_000), {})
+    pairs = state_spec("@pairs", 3, LabelCounts(2_000 if is_limited else 1_000), {})
     limit = 1_000 * memory.row_bytes(pairs) if is_limited else None
     shard = Shard(ShardSpec("m", (pairs,), memory_bytes=limit))
     for step in range(600):

@@ -15,10 +15,10 @@ from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.state.names import (
     _WIDTHS,
     MOST_NAME_BYTES,
-    decoded_names,
-    encoded_names,
-    have_whole_names,
-    name_tables,
+    decode_names,
+    encode_names,
+    name_table_specs,
+    untruncated_name_mask,
 )
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
 
 PLAIN = TableSpec("rows", 1, Sgd(), slots=(SlotPolicy(1, ttl_s=10), SlotPolicy(2)))
-SPEC = ShardSpec("m", (PLAIN, *name_tables({1: None})))
+SPEC = ShardSpec("m", (PLAIN, *name_table_specs({1: None})))
 
 
 def encoded(fids: U64, texts: list[str]) -> dict[str, StateUpdate]:
-    found = encoded_names(fids, np.array([text.encode() for text in texts], dtype=object))
+    found = encode_names(fids, np.array([text.encode() for text in texts], dtype=object))
     return {table: StateUpdate(own, rows) for table, (own, rows) in found.items()}
 
 
@@ -52,19 +52,19 @@ def read(shard: Shard, fids: U64) -> tuple[list[str], list[bool]]:
     def rows(table: str, wanted: U64) -> F32:
         return shard.table(table).pull(wanted)
 
-    names, whole = decoded_names(fids, rows)
-    assert have_whole_names(fids, rows).tolist() == whole
+    names, whole = decode_names(fids, rows)
+    assert untruncated_name_mask(fids, rows).tolist() == whole
     return names, whole
 
 
-def pushed(shard: Shard, offset: int, ids: list[int], now_s: int) -> None:
+def push_named_ids(shard: Shard, offset: int, ids: list[int], now_s: int) -> None:
     """Push ids in slots 1 and 2, each with a name, of which those of slot 1 are kept."""
     fids = np.array([slot << 48 | identity for slot in (1, 2) for identity in ids], dtype=np.uint64)
     names = encoded(fids, [*map(name_of, fids.tolist())])
     assert shard.push(push_of(offset, fids, names, now_s)).applied
 
 
-def named(shard: Shard) -> dict[int, str]:
+def stored_names(shard: Shard) -> dict[int, str]:
     """Return the name of each fid that has a row in any table of names."""
     fids = np.unique(np.concatenate([shard.table(name).export().fids for name in _WIDTHS]))
     return dict(zip(fids.tolist(), read(shard, fids)[0], strict=True))
@@ -114,40 +114,40 @@ def test_name_lives_as_long_as_its_row(steps: list[tuple[list[int], int, bool]])
     now_s = 0
     for offset, (ids, later_s, is_sealed) in enumerate([*steps, ([0], 0, True)]):
         now_s += later_s
-        pushed(writer, offset, ids, now_s)
+        push_named_ids(writer, offset, ids, now_s)
         if is_sealed:
             writer.expire(now_s, budget_rows=1_000)
             blocks.append(writer.seal(sealed_us=0))
             assert reader.apply(blocks[-1])
             for shard in (writer, reader):
-                assert named(shard) == {fid: name_of(fid) for fid in rows_of(shard, 1)}
+                assert stored_names(shard) == {fid: name_of(fid) for fid in rows_of(shard, 1)}
             assert reader.digest() == writer.digest()
 
 
 def test_evicting_a_row_removes_its_name() -> None:
     table = replace(PLAIN, capacity_rows=6, on_full="evict")
-    shard = Shard(ShardSpec("m", (table, *name_tables({1: None}))))
+    shard = Shard(ShardSpec("m", (table, *name_table_specs({1: None}))))
     for offset in range(40):
-        pushed(shard, offset, [offset, offset + 100], offset)
+        push_named_ids(shard, offset, [offset, offset + 100], offset)
     shard.seal(sealed_us=0)
-    assert 0 < len(named(shard)) <= 6
-    assert named(shard).keys() == rows_of(shard, 1)
+    assert 0 < len(stored_names(shard)) <= 6
+    assert stored_names(shard).keys() == rows_of(shard, 1)
 
 
 def test_names_of_ids_without_a_row_are_not_kept() -> None:
     shard = Shard(SPEC)
     names = encoded(np.array([1 << 48 | 5], dtype=np.uint64), ["x" * 100])
     assert shard.push(Push((Span("p", 0, 1),), 0, state=names)).applied
-    assert named(shard) == {}
+    assert stored_names(shard) == {}
 
 
 def test_names_are_evicted_with_their_rows_although_no_version_is_published() -> None:
     shard = Shard(replace(SPEC, memory_bytes=1_000_000, evicts=True))
     for offset in range(100):
-        pushed(shard, offset, list(range(10 * offset, 10 * offset + 10)), 0)
-        assert named(shard).keys() == rows_of(shard, 1)
+        push_named_ids(shard, offset, list(range(10 * offset, 10 * offset + 10)), 0)
+        assert stored_names(shard).keys() == rows_of(shard, 1)
         if offset % 7 == 0:
-            shard.forget_removals()
+            shard.clear_removals()
             assert shard.table("rows").rows.removed_fids().size == 0
     assert shard.table("rows").stats().rows_evicted > 1_000
-    assert shard.budget.fill < 1.2
+    assert shard.budget.used_fraction < 1.2

@@ -45,7 +45,7 @@ def test_state_has_the_specified_width_and_is_fully_initialized(
             row.apply(grads)
         assert np.isfinite(row.weights).all()
         assert np.isfinite(row.state).all()
-        assert np.isnan(row.beyond).all()
+        assert np.isnan(row.guard_words).all()
 
 
 def test_each_optimizer_has_the_expected_state_width() -> None:
@@ -246,16 +246,16 @@ def test_saturated_accumulator_stops_updates_without_nan(spec: Optimizer) -> Non
 def test_the_learning_rate_can_be_overridden(spec: Optimizer) -> None:
     slower = spec.with_learning_rate(0.125)
     assert type(slower) is type(spec)
-    assert slower.hyper()[0] == np.float32(0.125)
-    assert np.array_equal(slower.hyper()[1:], spec.hyper()[1:])
+    assert slower.hyperparameters()[0] == np.float32(0.125)
+    assert np.array_equal(slower.hyperparameters()[1:], spec.hyperparameters()[1:])
     with pytest.raises(SpecError):
         spec.with_learning_rate(0.0)
 
 
 @every_optimizer
 def test_a_spec_packs_its_hyperparameters_and_compares_by_value(spec: Optimizer) -> None:
-    assert spec.hyper().dtype == np.float32
-    assert spec.hyper().shape == (HYPER_WIDTH,)
+    assert spec.hyperparameters().dtype == np.float32
+    assert spec.hyperparameters().shape == (HYPER_WIDTH,)
     assert spec == type(spec)()
     assert hash(spec) == hash(type(spec)())
 

@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.ps.shards import make, make_push, push_of, started
+from tests.ps.shards import make_push, make_shard, make_trained_shard, push_of
 from trilith.base.errors import StaleGenerationError
 from trilith.ps.stream import Span
 
 
 def test_one_partition_of_a_former_owner_is_enough_to_reject_a_push() -> None:
-    shard = started()
+    shard = make_trained_shard()
     shard.fence({"q": 4})
     before = shard.digest()
     both = push_of(5, Span("p", 30, 40), Span("q", 0, 9))
@@ -25,7 +25,7 @@ def test_one_partition_of_a_former_owner_is_enough_to_reject_a_push() -> None:
 
 
 def test_former_partition_owner_is_fenced() -> None:
-    shard = started()
+    shard = make_trained_shard()
     assert shard.push(make_push(1, 30, 40, generation=2)).applied
     for begin, end, generation in ((40, 50, 1), (40, 50, 0), (30, 40, 1)):
         with pytest.raises(StaleGenerationError) as caught:
@@ -37,7 +37,7 @@ def test_former_partition_owner_is_fenced() -> None:
 
 def test_duplicate_push_by_the_new_owner_fences_the_old_owner() -> None:
     """A worker that resumes starts with what the shard has; the old one must not get in between."""
-    shard = started()
+    shard = make_trained_shard()
     assert not shard.push(make_push(1, 20, 30, generation=1)).applied
     with pytest.raises(StaleGenerationError):
         shard.push(make_push(1, 30, 40, generation=0))
@@ -52,7 +52,7 @@ def test_duplicate_push_by_the_new_owner_fences_the_old_owner() -> None:
 @settings(max_examples=60, deadline=None)
 def test_fence_rejects_all_earlier_owners(fences: list[dict[str, int]], sent: int) -> None:
     """Whatever the order of the fences; and so it does at whoever takes over."""
-    shard, heir = make(), make()
+    shard, heir = make_shard(), make_shard()
     for owners in fences:
         shard.fence(owners)
     heir.apply(shard.seal(0))
@@ -70,7 +70,7 @@ def test_fence_rejects_all_earlier_owners(fences: list[dict[str, int]], sent: in
 
 
 def test_fence_does_not_change_positions() -> None:
-    shard = started()
+    shard = make_trained_shard()
     before = (shard.digest(), shard.positions())
     shard.fence({"p": 4, "q": 2})
     assert (shard.digest(), shard.positions()) == before

@@ -14,10 +14,10 @@ from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.messages import Origin
 from trilith.ps.optimizers import QuantileSketch, RunningMean, Sgd
-from trilith.ps.optimizers.quantiles import ROW_WIDTH, SCORES, samples_of
+from trilith.ps.optimizers.quantiles import ROW_WIDTH, SCORES, sample_columns
 from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.store.dense_fit import DenseFit, PartNames
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.table.spec import TableSpec
 
 NAME = "quantiles"
@@ -34,7 +34,7 @@ def feed(store, values, batch_size=64, origin=None):
     values = np.asarray(values, np.float32).reshape(len(values), -1)
     columns = np.arange(values.shape[1])
     for begin in range(0, len(values), batch_size):
-        push = {NAME: samples_of(values[begin : begin + batch_size], columns)}
+        push = {NAME: sample_columns(values[begin : begin + batch_size], columns)}
         store.check(push)
         store.apply(push, origin)
     return store.values()[NAME][1:, 1:]
@@ -139,7 +139,9 @@ def test_a_sketch_follows_its_feature_to_another_position():
     values = np.random.default_rng(7).normal(size=(1_000, 3)) + np.array([0, 10, 20])
     before = DenseStore([spec_of("abc")], 1)
     feed(before, values[:700], 7)
-    after = refitted(before.export()[NAME], describe([shard_of(spec_of("abc"))]), spec_of("cna"))
+    after = refitted(
+        before.export()[NAME], describe_model([shard_of(spec_of("abc"))]), spec_of("cna")
+    )
     expected = feed(before, values[700:], 7)
     found = feed(after, values[700:, ::-1], 7)
     np.testing.assert_array_equal(found[[2, 0]], expected[[0, 2]])
@@ -151,7 +153,7 @@ def test_the_quantiles_of_an_earlier_release_seed_the_sketch(stored):
     earlier = replace(spec_of(), optimizer=RunningMean(group=ROW_WIDTH))
     weights = np.array([np.zeros(ROW_WIDTH), [5_000, *stored]], np.float32)
     delta = DenseDelta(weights, np.empty(0, np.float32))
-    store = refitted(delta, describe([shard_of(earlier)]), spec_of())
+    store = refitted(delta, describe_model([shard_of(earlier)]), spec_of())
     np.testing.assert_array_equal(store.values()[NAME], weights)
     np.testing.assert_allclose(
         feed(store, np.interp(np.linspace(0, 1, 64), SHARES, stored))[0], stored, atol=0.05

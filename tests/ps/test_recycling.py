@@ -33,25 +33,25 @@ def _only_what_is_made_here_is_collected() -> None:
 
 def test_released_memory_is_reused() -> None:
     memory = RecycledMemory()
-    first = memory.lend(SIZE)
+    first = memory.allocate(SIZE)
     at = first.ctypes.data
     del first
-    again = memory.lend(SIZE)
+    again = memory.allocate(SIZE)
     assert again.ctypes.data == at
 
 
 def test_memory_is_not_reused_while_any_view_exists() -> None:
     memory = RecycledMemory()
-    lent = memory.lend(SIZE)
+    lent = memory.allocate(SIZE)
     lent[:] = 7
     views = [lent[:96].view(np.uint64)[2:], lent[96:].reshape(-1, 4)[::3]]
     del lent
     while views:
-        other = memory.lend(SIZE)
+        other = memory.allocate(SIZE)
         other[:] = 9
         assert all((view.view(np.uint8) == 7).all() for view in map(np.ascontiguousarray, views))
         views.pop()
-    assert memory.lend(SIZE).size >= SIZE
+    assert memory.allocate(SIZE).size >= SIZE
 
 
 def resident_bytes(lent: U8, size_bytes: int) -> int:
@@ -64,30 +64,30 @@ def resident_bytes(lent: U8, size_bytes: int) -> int:
 
 def test_block_log_releases_the_memory_of_occasional_large_epochs() -> None:
     memory = RecycledMemory()
-    log = deque(memory.lend(5 * SIZE) for _ in range(4))
+    log = deque(memory.allocate(5 * SIZE) for _ in range(4))
     for lent in log:
         lent[:] = 1
     del lent
     for _ in range(8):
         log.popleft()
-        log.append(memory.lend(SIZE))
+        log.append(memory.allocate(SIZE))
     assert sum(resident_bytes(lent, 5 * SIZE) for lent in log) <= 2 * 4 * SIZE
 
 
 def test_pages_for_the_next_epoch_are_preallocated_before_sealing() -> None:
     memory = RecycledMemory()
-    log = [memory.lend(SIZE), memory.lend(SIZE)]
+    log = [memory.allocate(SIZE), memory.allocate(SIZE)]
     assert resident_bytes(log[-1], SIZE) == 0
-    memory.stock()
+    memory.preallocate()
     larger = SIZE * 5 // 4
-    assert resident_bytes(memory.lend(larger), larger) == larger
+    assert resident_bytes(memory.allocate(larger), larger) == larger
 
 
 def test_single_large_epoch_does_not_cause_large_preallocation() -> None:
     memory = RecycledMemory()
-    log = [memory.lend(SIZE), memory.lend(20 * SIZE)]
-    memory.stock()
-    log.append(memory.lend(4 * SIZE))
+    log = [memory.allocate(SIZE), memory.allocate(20 * SIZE)]
+    memory.preallocate()
+    log.append(memory.allocate(4 * SIZE))
     assert resident_bytes(log[-1], 4 * SIZE) <= 2 * SIZE
 
 
@@ -104,12 +104,12 @@ def test_unusually_large_epoch_gets_its_pages_before_sealing() -> None:
 @pytest.mark.system
 def test_buffers_can_be_released_from_other_threads() -> None:
     memory = RecycledMemory()
-    lent = [memory.lend(SIZE) for _ in range(8)]
+    lent = [memory.allocate(SIZE) for _ in range(8)]
     threads = [threading.Thread(target=lent.pop) for _ in range(8)]
     for thread in threads:
         thread.start()
     for _ in range(20):
-        memory.lend(SIZE)[:] = 1
+        memory.allocate(SIZE)[:] = 1
     for thread in threads:
         thread.join()
     assert lent == []

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from tests.ps.block.equality import assert_same
-from tests.ps.shards import SPEC, make, make_push, push_of, started
+from tests.ps.shards import SPEC, make_push, make_shard, make_trained_shard, push_of
 from trilith.base.errors import (
     NonFiniteGradientError,
     PositionGapError,
@@ -26,7 +26,7 @@ from trilith.ps.stream import Span
 
 
 def test_a_push_sent_twice_is_applied_once() -> None:
-    shard = started()
+    shard = make_trained_shard()
     before = shard.digest()
     for begin, end in ((20, 30), (10, 20), (12, 15), (10, 30), (0, 5)):
         assert not shard.push(make_push(1, begin, end)).applied
@@ -38,7 +38,7 @@ def test_a_push_sent_twice_is_applied_once() -> None:
 
 @pytest.mark.parametrize(("begin", "end"), [(25, 35), (0, 31), (31, 40), (40, 40)])
 def test_push_with_a_partial_overlap_or_a_gap_is_rejected(begin: int, end: int) -> None:
-    shard = started()
+    shard = make_trained_shard()
     before = shard.digest()
     with pytest.raises(PositionGapError) as caught:
         shard.push(make_push(1, begin, end))
@@ -47,7 +47,7 @@ def test_push_with_a_partial_overlap_or_a_gap_is_rejected(begin: int, end: int) 
 
 
 def test_push_with_an_empty_span_is_not_applied() -> None:
-    shard = started()
+    shard = make_trained_shard()
     before = shard.digest()
     for _ in range(2):
         assert not shard.push(make_push(1, 30, 30)).applied
@@ -55,7 +55,7 @@ def test_push_with_an_empty_span_is_not_applied() -> None:
 
 
 def test_each_partition_has_its_own_position() -> None:
-    shard = started()
+    shard = make_trained_shard()
     assert shard.push(make_push(1, 500, 510, partition="q")).applied
     assert not shard.push(make_push(1, 500, 510, partition="q")).applied
     assert shard.positions() == {"p": 30, "q": 510}
@@ -78,7 +78,7 @@ def test_multi_partition_push_must_be_new_in_all_or_duplicate_in_all(
     spans: tuple[Span, ...], applied: bool | None
 ) -> None:
     """None: it is refused, and nothing has changed."""
-    shard = started()
+    shard = make_trained_shard()
     shard.push(make_push(1, 0, 7, partition="q"))
     before = shard.digest()
     if applied is None:
@@ -96,7 +96,7 @@ def test_multi_partition_push_must_be_new_in_all_or_duplicate_in_all(
         assert shard.digest() == before
 
 
-def spoilt(what: str) -> Push:
+def invalid_push(what: str) -> Push:
     good = make_push(1, 30, 40)
     linear, factors = good.rows["linear"], good.rows["factors"]
     grads = factors.grads.copy()
@@ -141,9 +141,9 @@ ERRORS: dict[str, type[PsError]] = {
 
 @pytest.mark.parametrize("what", ERRORS)
 def test_a_push_that_raises_has_changed_nothing(what: str) -> None:
-    shard, untouched = started(), started()
+    shard, untouched = make_trained_shard(), make_trained_shard()
     with pytest.raises(ERRORS[what]):
-        shard.push(spoilt(what))
+        shard.push(invalid_push(what))
     assert shard.digest() == untouched.digest()
     assert shard.positions() == {"p": 30}
     assert_same(shard.seal(1), untouched.seal(1))
@@ -151,7 +151,7 @@ def test_a_push_that_raises_has_changed_nothing(what: str) -> None:
 
 
 def test_clock_saturates_at_the_maximum_row_timestamp() -> None:
-    shard = make()
+    shard = make_shard()
     shard.push(make_push(1, 0, 1))
     rows = len(shard.table("factors"))
     late = replace(make_push(1, 1, 2), event_ts_us=(1 << 62))

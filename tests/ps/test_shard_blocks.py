@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.ps.block.equality import assert_same
-from tests.ps.shards import make, make_push, started
+from tests.ps.shards import make_push, make_shard, make_trained_shard
 from trilith.base.errors import (
     BlockGapError,
     ForeignBlockError,
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def test_sealed_block_has_the_metadata_of_its_epoch() -> None:
-    shard = started()
+    shard = make_trained_shard()
     first = shard.seal(sealed_us=77)
     assert (first.model, first.shard, first.epoch, first.base) == ("m", 0, 1, False)
     assert (first.sealed_us, first.ingest_us, first.event_ts_us) == (77, 15, 20_000_000)
@@ -48,7 +48,7 @@ def test_sealed_block_has_the_metadata_of_its_epoch() -> None:
 
 def test_expiry_propagates_to_readers() -> None:
     """Monolith never tells its readers who has left."""
-    shard, reader = make(), make()
+    shard, reader = make_shard(), make_shard()
     shard.push(make_push(1, 0, 1))
     reader.apply(shard.seal(0))
     before = len(reader.table("factors"))
@@ -62,7 +62,7 @@ def test_expiry_propagates_to_readers() -> None:
 
 
 def test_a_block_applied_twice_changes_nothing() -> None:
-    shard, reader = started(), make()
+    shard, reader = make_trained_shard(), make_shard()
     first = shard.seal(0)
     assert reader.apply(first)
     shard.push(make_push(1, 30, 40))
@@ -73,7 +73,7 @@ def test_a_block_applied_twice_changes_nothing() -> None:
 
 
 def test_gap_between_blocks_is_detected() -> None:
-    shard, reader = started(), make()
+    shard, reader = make_trained_shard(), make_shard()
     blocks = [shard.seal(0) for _ in range(4)]
     with pytest.raises(BlockGapError):
         reader.apply(blocks[1])
@@ -86,12 +86,12 @@ def test_gap_between_blocks_is_detected() -> None:
     assert reader.apply(blocks[1])
 
 
-def other_state(block: Block) -> Block:
+def with_wrong_state(block: Block) -> Block:
     wrong = DenseDelta(np.zeros((3, 2), np.float32), np.zeros(1, np.float32))
     return replace(block, dense={**block.dense, "w": wrong})
 
 
-def other_width(block: Block) -> Block:
+def with_wrong_width(block: Block) -> Block:
     change = replace(
         block.tables["linear"], weights=np.zeros((len(block.tables["linear"].fids), 2), np.float32)
     )
@@ -116,15 +116,15 @@ FOREIGN: dict[str, tuple[Callable[[Block], Block], type[PsError]]] = {
         lambda block: replace(block, dense={"x": DenseDelta(np.ones(1, np.float32), np.ones(0, np.float32))}),
         ShapeError,
     ),
-    "dense state": (other_state, ShapeError),
-    "width": (other_width, ShapeError),
+    "dense state": (with_wrong_state, ShapeError),
+    "width": (with_wrong_width, ShapeError),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize("what", FOREIGN)
 def test_incompatible_block_is_rejected_atomically(what: str) -> None:
     spoil, error = FOREIGN[what]
-    shard, reader = make(generation=1), make(generation=1)
+    shard, reader = make_shard(generation=1), make_shard(generation=1)
     shard.push(make_push(1, 0, 1, generation=1))
     reader.apply(shard.seal(0))
     before = reader.digest()
@@ -141,14 +141,14 @@ def test_incompatible_block_is_rejected_atomically(what: str) -> None:
 @settings(max_examples=30, deadline=None)
 def test_skipped_epoch_numbers_are_not_a_gap(seed: int, jumps: list[int]) -> None:
     """Shards seal under common numbers; one that missed some says where its block goes on."""
-    jumping, plain, reader, log = make(), make(), make(), BlockLog()
+    jumping, plain, reader, log = make_shard(), make_shard(), make_shard(), BlockLog()
     epoch = 0
     for step, jump in enumerate(jumps):
         before, epoch = jumping.cursor, epoch + jump
         for shard in (jumping, plain):
             shard.push(make_push(seed, step, step + 1))
         block, expected = jumping.seal(5, epoch), plain.seal(5)
-        assert (block.cursor, block.follows) == (Cursor(epoch, 0), before)
+        assert (block.cursor, block.previous_cursor) == (Cursor(epoch, 0), before)
         assert (block.after is None) == (jump == 1)
         log.append(block)
         assert_same(replace(block, epoch=expected.epoch, after=None), expected)
@@ -158,16 +158,16 @@ def test_skipped_epoch_numbers_are_not_a_gap(seed: int, jumps: list[int]) -> Non
 
 
 def test_the_first_epoch_of_a_promoted_shard_may_jump() -> None:
-    shard = started()
+    shard = make_trained_shard()
     at = shard.seal(0).cursor
     shard.promote(3, epoch=4)
     block = shard.seal(0, 9)
-    assert (block.cursor, block.follows) == (Cursor(9, 3), at)
-    assert shard.seal(0).follows == block.cursor
+    assert (block.cursor, block.previous_cursor) == (Cursor(9, 3), at)
+    assert shard.seal(0).previous_cursor == block.cursor
 
 
 def test_epoch_numbers_must_increase() -> None:
-    shard = started()
+    shard = make_trained_shard()
     shard.seal(0, 7)
     before = shard.digest()
     for wrong in (7, 6, 0):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tests.ps.fids import fids_of, gradients
-from tests.ps.shards import started
+from tests.ps.shards import make_trained_shard
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.messages import Push
 from trilith.ps.optimizers import Sgd
@@ -49,9 +49,9 @@ CHANGES: dict[str, Callable[[Shard], object]] = {
 
 
 def test_the_digest_changes_with_any_content() -> None:
-    digests = {started().digest()}
+    digests = {make_trained_shard().digest()}
     for change in CHANGES.values():
-        shard = started()
+        shard = make_trained_shard()
         change(shard)
         digests.add(shard.digest())
     assert len(digests) == 1 + len(CHANGES)

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.ps.admission_filters import add, counting
+from tests.ps.admission_filters import add, counting_filter
 from tests.ps.fids import fids_of
 from trilith.ps.kernels.sketch import KEYS, PERIOD
-from trilith.ps.store.inspection import occurrences as reference
+from trilith.ps.store.inspection import estimate_occurrences as reference
 
 
 @given(
@@ -25,11 +25,11 @@ from trilith.ps.store.inspection import occurrences as reference
 def test_count_matches_the_reference_and_is_read_only(
     numbers: list[int], occurrences: int, lines: int, steps_s: list[int]
 ) -> None:
-    admission = counting(occurrences, remembered_fids=2 * lines, window_s=10)
+    admission = counting_filter(occurrences, remembered_fids=2 * lines, window_s=10)
     now_s = 100
     for step_s in [0, *steps_s]:
         now_s += step_s
-        admission.advance(now_s)
+        admission.advance_clock(now_s)
         for number in numbers[:: len(steps_s) + 1]:
             add(admission, fids_of([number]))
         state = admission.export()
@@ -37,7 +37,7 @@ def test_count_matches_the_reference_and_is_read_only(
         before = [array.tobytes() for array in admission.arrays]
         for number in range(42):
             fid = int(fids_of([number])[0])
-            assert admission.count(fid) == reference(state, fid)
+            assert admission.estimate_count(fid) == reference(state, fid)
         assert [array.tobytes() for array in admission.arrays] == before
 
 
@@ -50,7 +50,7 @@ def test_count_matches_the_reference_and_is_read_only(
 def test_estimate_never_undercounts_the_current_and_previous_periods(
     numbers: list[int], occurrences: int, lines: int
 ) -> None:
-    admission = counting(occurrences, remembered_fids=2 * lines)
+    admission = counting_filter(occurrences, remembered_fids=2 * lines)
     clock = admission.arrays[5]
     this: Counter[int] = Counter()
     last: Counter[int] = Counter()
@@ -70,7 +70,7 @@ def test_sketch_never_saturates_on_a_long_stream(occurrences: int) -> None:
     That is 8,000 times its size, as eight billion fids are to the default one. Without sliding, all cells
     would be full within the first ten thousand.
     """
-    admission = counting(occurrences, remembered_fids=1024)
+    admission = counting_filter(occurrences, remembered_fids=1024)
     size = admission.allocated_bytes
     rng = np.random.default_rng(1)
     for _ in range(16):
@@ -85,7 +85,7 @@ def test_sketch_never_saturates_on_a_long_stream(occurrences: int) -> None:
 
 def test_frequent_fids_do_not_end_a_period() -> None:
     """A period ends by how many fids are new to it, so hot ones cannot flush the rest out."""
-    admission = counting(3)
+    admission = counting_filter(3)
     add(admission, fids_of([1]))
     add(admission, fids_of([2] * 100_000))
     assert admission.arrays[5][PERIOD] == 1
@@ -94,23 +94,23 @@ def test_frequent_fids_do_not_end_a_period() -> None:
 
 
 def test_occurrences_expire_by_event_time() -> None:
-    admission = counting(10, window_s=100)
-    admission.advance(1_000)
+    admission = counting_filter(10, window_s=100)
+    admission.advance_clock(1_000)
     assert add(admission, fids_of([1])).tolist() == [1]
-    admission.advance(1_049)
+    admission.advance_clock(1_049)
     assert add(admission, fids_of([1])).tolist() == [2]
-    admission.advance(1_050)
+    admission.advance_clock(1_050)
     assert add(admission, fids_of([1])).tolist() == [3]
-    admission.advance(1_100)
+    admission.advance_clock(1_100)
     assert add(admission, fids_of([1])).tolist() == [2]
-    admission.advance(1_400)
+    admission.advance_clock(1_400)
     assert add(admission, fids_of([1])).tolist() == [1]
 
 
 def test_decreasing_event_time_is_ignored() -> None:
-    admission = counting(10, window_s=100)
-    admission.advance(1_000)
+    admission = counting_filter(10, window_s=100)
+    admission.advance_clock(1_000)
     add(admission, fids_of([1]))
-    admission.advance(10)
-    admission.advance(1_001)
+    admission.advance_clock(10)
+    admission.advance_clock(1_001)
     assert add(admission, fids_of([1])).tolist() == [2]

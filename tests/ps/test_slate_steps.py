@@ -28,15 +28,15 @@ KERNELS = {
 def test_examples_are_predicted_with_the_weights_at_the_start_of_their_slate(kernel, layout):
     (new_shard, stream), slates = KERNELS[kernel], LAYOUTS[layout]
     shard, plain = new_shard(), new_shard()
-    found = shard.learn_examples(replace(stream.examples(0, SIZE), slates=slates))
+    found = shard.train_examples(replace(stream.examples(0, SIZE), slates=slates))
     for i in range(SIZE):
         first, reference = slates.tolist().index(slates[i]), new_shard()
         if first:
-            reference.learn_examples(stream.examples(0, first))
+            reference.train_examples(stream.examples(0, first))
         alone = stream.examples(i, i + 1)
         alone = replace(alone, spans=stream.examples(first, first + 1).spans)
-        assert found[i] == reference.learn_examples(alone)[0], i
-    assert (found != plain.learn_examples(stream.examples(0, SIZE))).any()
+        assert found[i] == reference.train_examples(alone)[0], i
+    assert (found != plain.train_examples(stream.examples(0, SIZE))).any()
     assert shard.digest() == plain.digest()
 
 
@@ -47,11 +47,11 @@ def test_a_prediction_never_reads_a_row_that_was_evicted():
     def new_shard():
         return example_streams.shard_of(capacity_rows=16, on_full="evict")
 
-    found = new_shard().learn_examples(replace(stream.examples(0, 200), slates=slates))
+    found = new_shard().train_examples(replace(stream.examples(0, 200), slates=slates))
     for first in range(0, 200, 2):
         plain = new_shard()
         if first:  # in one push too, because eviction prefers the rows of earlier pushes
-            plain.learn_examples(stream.examples(0, first))
+            plain.train_examples(stream.examples(0, first))
         own = stream.examples(first + 1, first + 2)
         bias, *weights = plain.pull_dense()["linear"]
         logit = bias + own.inputs[0] @ weights + plain.table("t").pull(own.fids)[:, 0] @ own.values

@@ -8,8 +8,8 @@ import pytest
 from trilith.base.errors import ShapeError
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
-from trilith.ps.optimizers.kernels.stacking import add_terms_to_few
-from trilith.ps.optimizers.stacking import BUFFERED, StackedRegression, add_terms, examples_of
+from trilith.ps.optimizers.kernels.stacking import add_terms_holding_gil
+from trilith.ps.optimizers.stacking import BUFFERED, StackedRegression, add_terms, pack_examples
 
 SPEC = StackedRegression(inputs=4, linear=(0, 1, 2), stumps=16)
 COLUMNS = np.arange(4)
@@ -33,7 +33,7 @@ def fitted(x, logits, labels, size=1_000, weights=None):
     for at in range(0, len(x), size):
         own = slice(at, at + size)
         given = None if weights is None else weights[own]
-        update = {"stacking": examples_of(x[own], COLUMNS, logits[own], labels[own], given)}
+        update = {"stacking": pack_examples(x[own], COLUMNS, logits[own], labels[own], given)}
         store.check(update)
         store.apply(update)
     return store.export()["stacking"]
@@ -86,7 +86,7 @@ def test_stacking_stays_finite_with_extreme_inputs_and_constant_labels(label):
     assert np.abs(found.weights[:, 0]).max() < 20
 
 
-@pytest.mark.parametrize("add", [add_terms, add_terms_to_few])
+@pytest.mark.parametrize("add", [add_terms, add_terms_holding_gil])
 def test_the_kernel_equals_its_reference(add):
     x, logits, _, labels = stream(5_000)
     terms = fitted(x, logits, labels).weights
@@ -112,7 +112,7 @@ def test_rare_labels_with_unusual_inputs_cause_no_overshoot():
     x = (0.1 * random.normal(size=(n, 60)) + 8 * is_unusual[:, None]).astype(np.float32)
     labels = (random.random(n) < np.where(is_unusual, 0.5, 0.001)).astype(np.float32)
     logits, columns = np.full(n, -7, np.float32), np.arange(60)
-    examples = examples_of(x, columns, logits, labels, None)
+    examples = pack_examples(x, columns, logits, labels, None)
     terms, state = np.zeros(spec.shape, np.float32), np.zeros(spec.state_width(0), np.float32)
     for at in range(0, n, 1_024):
         spec.merge(terms, state, examples[:, at : at + 1_024])
@@ -131,7 +131,7 @@ def test_influence_of_old_examples_decays(monkeypatch):
 
 def test_examples_that_an_earlier_release_buffered_are_fitted():
     x, logits, _, labels = stream(256)
-    samples = examples_of(x, COLUMNS, logits, labels, None)
+    samples = pack_examples(x, COLUMNS, logits, labels, None)
     weights, state = np.zeros(SPEC.shape, np.float32), np.zeros(SPEC.state_width(0), np.float32)
     state[0] = 200
     state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)[:, :200] = samples[:, :200]
@@ -145,6 +145,6 @@ def test_both_kernels_give_bit_identical_results():
     x, logits, _, labels = stream(5_000)
     terms, x[3, 0], x[4, 1] = fitted(x, logits, labels).weights, np.nan, 1e9
     wide, columns, expected = np.hstack([x, x[:, ::-1] + 1]), np.array([7, 1, 5, 3]), logits.copy()
-    add_terms_to_few(wide, columns, terms, expected)
+    add_terms_holding_gil(wide, columns, terms, expected)
     add_terms(wide, columns, terms, logits)
     np.testing.assert_array_equal(logits, expected)

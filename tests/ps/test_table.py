@@ -7,7 +7,7 @@ import pytest
 
 from tests.ps.fids import fids_of, gradients
 from tests.ps.optimizer_reference import kalman, reference
-from tests.ps.tables import counting
+from tests.ps.tables import counting_table
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.messages import RowGradients
 from trilith.ps.optimizers import (
@@ -133,7 +133,7 @@ def test_admission_threshold_above_fifteen_still_admits_fids(occurrences: int) -
 
 
 def test_each_slot_uses_its_own_learning_rate() -> None:
-    table = counting(
+    table = counting_table(
         slots=(SlotPolicy(1, learning_rate=0.25), SlotPolicy(65_535, learning_rate=4.0))
     )
     fids = fids_of([7, 1 << 48 | 7, 2 << 48 | 7, 65_535 << 48 | 7])
@@ -143,7 +143,7 @@ def test_each_slot_uses_its_own_learning_rate() -> None:
 
 
 def test_extreme_fid_values_are_handled_normally() -> None:
-    table = counting()
+    table = counting_table()
     fids = fids_of([0, 1, LARGEST, LARGEST - 1, (1 << 48) - 1, 65_535 << 48, 1 << 63])
     for _ in range(3):
         table.push(gradients(fids), now_s=0)
@@ -157,7 +157,7 @@ def test_extreme_fid_values_are_handled_normally() -> None:
 
 
 def test_duplicate_fid_in_a_push_is_updated_twice() -> None:
-    table = counting()
+    table = counting_table()
     for _ in range(2):
         table.push(gradients(fids_of([5, 6, 5, 7, 5])), now_s=0)
     assert len(table) == 3
@@ -166,7 +166,7 @@ def test_duplicate_fid_in_a_push_is_updated_twice() -> None:
 
 
 def test_decreasing_time_does_not_lower_row_timestamps() -> None:
-    table = counting()
+    table = counting_table()
     for now_s in (100, 40, -5, 0):
         table.push(gradients(fids_of([1])), now_s=now_s)
     row = table.inspect(1)
@@ -178,7 +178,7 @@ def test_decreasing_time_does_not_lower_row_timestamps() -> None:
     late = table.inspect(3)
     assert late is not None
     assert late.last_seen_s == table.clock_s == 100
-    other = counting()
+    other = counting_table()
     other.push(gradients(fids_of([3])), now_s=-7)
     before_time = other.inspect(3)
     assert before_time is not None

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from tests.ps.fids import fids_of, gradients
-from tests.ps.tables import counting
+from tests.ps.tables import counting_table
 from trilith.base.errors import ShapeError
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.messages import RowGradients
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def test_all_operations_accept_empty_arrays() -> None:
-    table = counting(slots=(SlotPolicy(1, ttl_s=1),))
+    table = counting_table(slots=(SlotPolicy(1, ttl_s=1),))
     nothing = fids_of([])
     assert table.pull(nothing).shape == (0, 1)
     assert table.push(gradients(nothing), now_s=0) == (0, 0)
@@ -98,7 +98,7 @@ def test_arrays_with_the_wrong_shape_or_dtype_are_rejected(number: int) -> None:
 
 
 def test_fids_with_the_wrong_dtype_are_rejected_everywhere() -> None:
-    table = counting()
+    table = counting_table()
     for fids in (np.arange(4), np.arange(4, dtype=np.uint32), np.arange(4, dtype=">u8")):
         wrong: U64 = fids  # type: ignore[assignment]
         for call in (table.pull, table.contains, table.remove):

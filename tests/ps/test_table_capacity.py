@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from tests.ps.fids import fids_of, gradients
-from tests.ps.tables import counting
+from tests.ps.tables import counting_table
 from trilith.base.errors import TableFullError
 from trilith.ps.optimizers import AdaGrad, Adam
 from trilith.ps.optimizers.initializers import Initializer
@@ -34,7 +34,7 @@ def test_recycled_row_keeps_no_state_of_the_previous_fid() -> None:
 
 def test_free_list_links_are_not_mistaken_for_keys() -> None:
     """Freed rows hold each other's numbers where keys were, and small integers are fids."""
-    table = counting()
+    table = counting_table()
     many = fids_of(range(1_000, 1_200))
     table.push(gradients(many), now_s=0)
     table.remove(many)
@@ -45,7 +45,7 @@ def test_free_list_links_are_not_mistaken_for_keys() -> None:
 
 
 def test_full_table_rejects_pushes_atomically() -> None:
-    table = counting(capacity_rows=10)
+    table = counting_table(capacity_rows=10)
     table.push(gradients(fids_of(range(8))), now_s=0)
     table.check(gradients(fids_of(range(10))))
     with pytest.raises(TableFullError, match="on_full: evict"):
@@ -59,15 +59,15 @@ def test_full_table_rejects_pushes_atomically() -> None:
 
 
 def test_repeated_new_fid_needs_only_one_row() -> None:
-    table = counting(capacity_rows=10)
+    table = counting_table(capacity_rows=10)
     table.push(gradients(fids_of(range(9))), now_s=0)
-    table.check_room(fids_of([77] * 20))
+    table.check_capacity(fids_of([77] * 20))
     with pytest.raises(TableFullError):
-        table.check_room(fids_of([77] * 20 + [78]))
+        table.check_capacity(fids_of([77] * 20 + [78]))
 
 
 def test_full_table_can_evict_the_least_recently_seen_row() -> None:
-    table = counting(capacity_rows=20, on_full="evict")
+    table = counting_table(capacity_rows=20, on_full="evict")
     for number in reversed(range(20)):
         table.push(gradients(fids_of([number])), now_s=100 - number)
     table.seal()
@@ -82,7 +82,7 @@ def test_full_table_can_evict_the_least_recently_seen_row() -> None:
 
 
 def test_each_eviction_takes_the_oldest_of_the_next_32_rows() -> None:
-    table, hand = counting(capacity_rows=100, on_full="evict"), 0
+    table, hand = counting_table(capacity_rows=100, on_full="evict"), 0
     fids = [*range(100)]
     for fid in fids:
         table.push(gradients(fids_of([fid])), now_s=0)
@@ -97,7 +97,7 @@ def test_each_eviction_takes_the_oldest_of_the_next_32_rows() -> None:
 
 
 def test_batch_larger_than_the_table_evicts_its_own_rows() -> None:
-    table = counting(capacity_rows=16, on_full="evict")
+    table = counting_table(capacity_rows=16, on_full="evict")
     for step in range(5):
         table.push(gradients(fids_of(range(step * 50, step * 50 + 50))), now_s=step)
         assert len(table) == 16
@@ -129,7 +129,7 @@ def test_repeated_row_reuse_does_not_grow_the_table() -> None:
 
 
 def test_precommitting_memory_leaves_rows_unchanged() -> None:
-    table = counting(capacity_rows=1_000)
+    table = counting_table(capacity_rows=1_000)
     fids = fids_of(range(500))
     table.push(gradients(fids, -1.0), now_s=1)
     before = table.pull(fids)

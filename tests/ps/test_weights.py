@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from tests.ps.shards import SPEC, make, make_push
+from tests.ps.shards import SPEC, make_push, make_shard
 from trilith.ps.shard.weights import FrozenWeights, empty_tables
 
 SLOTS = np.arange(2, dtype=np.uint64) << np.uint64(48)
@@ -15,13 +15,13 @@ EVERY = (SLOTS[:, None] | np.arange(150, dtype=np.uint64)).reshape(-1)
 
 @pytest.mark.parametrize("batches", [0, 1, 20])
 def test_frozen_weights_are_a_point_in_time_copy(batches: int) -> None:
-    shard = make()
+    shard = make_shard()
     for step in range(batches):
         shard.push(make_push(3, step, step + 1))
         if step == batches // 2:
             shard.begin_seal(0)  # an epoch that is being gathered is in nobody's way
     digest = shard.digest()
-    copy = shard.weights(most_rows=1_000)
+    copy = shard.copy_weights(most_rows=1_000)
     assert copy is not None
     assert shard.digest() == digest
     frozen = FrozenWeights([copy], empty_tables(SPEC))
@@ -37,8 +37,8 @@ def test_frozen_weights_are_a_point_in_time_copy(batches: int) -> None:
 
 
 def test_a_shard_with_too_many_rows_is_not_copied() -> None:
-    shard = make()
+    shard = make_shard()
     shard.push(make_push(3, 0, 1))
     rows = sum(len(shard.table(table.name)) for table in SPEC.tables)
-    assert shard.weights(rows - 1) is None
-    assert shard.weights(rows) is not None
+    assert shard.copy_weights(rows - 1) is None
+    assert shard.copy_weights(rows) is not None

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.kernels.dense import apply_variable, init_variable
+from trilith.ps.kernels.dense import init_variable, step_dense_variable
 from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ class Variable:
         initializer = initializer or Initializer()
         self.optimizer = optimizer
         self.width = width
-        self.hyper = optimizer.hyper()
+        self.hyper = optimizer.hyperparameters()
         # What a kernel fails to write, or writes too far, shows as NaN.
         self.words: F32 = np.full(width + optimizer.state_width(width) + 8, np.nan, np.float32)
         init_variable(
@@ -51,12 +51,12 @@ class Variable:
         return self.words[self.width : -8]
 
     @property
-    def beyond(self) -> F32:
+    def guard_words(self) -> F32:
         """The eight words behind the state, which nobody may write."""
         return self.words[-8:]
 
     def apply(self, grads: F32) -> F32:
-        apply_variable(
+        step_dense_variable(
             np.int64(self.optimizer.kind), self.words, np.int64(self.width), grads, self.hyper
         )
         return self.weights

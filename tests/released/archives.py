@@ -17,7 +17,7 @@ from trilith.ingest.sources.log_source import LogSource
 VARIABLE = {"staleness_s", "generation", "epoch", "message"}
 
 
-def unpacked(release: str, folder: Path) -> dict[str, Any]:
+def extract_release(release: str, folder: Path) -> dict[str, Any]:
     """Extract an archive into the folder, and return the results that the release reported."""
     shutil.unpack_archive(Path(__file__).with_name(f"{release}.zip"), folder)
     said: dict[str, Any] = json.loads((folder / "said.json").read_text())

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def learned(folder: Path, name: str, *arguments: object) -> dict[str, Any]:
+def run_train(folder: Path, name: str, *arguments: object) -> dict[str, Any]:
     """Run trilith train on a job, and return its JSON report."""
     out = folder / "out.json"
     result = run("train", folder / f"{name}.yaml", "--quiet", "--json", out, *arguments)

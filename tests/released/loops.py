@@ -41,7 +41,7 @@ STATEFUL_LOOP: dict[str, Any] = {
 }
 
 
-def happened(begin: int, end: int) -> dict[str, list[dict[str, Any]]]:
+def events_between(begin: int, end: int) -> dict[str, list[dict[str, Any]]]:
     """Return the events between two minutes: one impression a minute, and a click on every third, 5 minutes later."""
     shown = [
         {"request_id": f"r{n}", "item": n % ITEMS, "user": n % USERS, "event_ts_us": n}
@@ -68,7 +68,7 @@ def happened(begin: int, end: int) -> dict[str, list[dict[str, Any]]]:
 
 def send_traffic(client: Client, begin: int, end: int) -> None:
     """Send the events between two minutes to a server, as Predict requests and feedback."""
-    events = happened(begin, end)
+    events = events_between(begin, end)
     for event in events["impressions"]:
         client.predict(
             {"user": event["user"]},

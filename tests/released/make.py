@@ -145,12 +145,12 @@ def make_loop(folder: Path) -> dict[str, Any]:
 
     (folder / "loop.yaml").write_text(json.dumps(loops.LOOP))
     with LogStreams(folder / "events", SystemClock()) as streams:
-        for name, records in loops.happened(0, 60).items():
+        for name, records in loops.events_between(0, 60).items():
             streams.stream(name).append(pa.RecordBatch.from_pylist(records))
     stop = threading.Event()
     with open_join(load_job(folder / "loop.yaml")) as plan, JoinerProcess(plan) as joiner:
-        joiner.run(stop, lambda: joiner.waiting in range(1, 15) and stop.set())
-        waiting = joiner.waiting
+        joiner.run(stop, lambda: joiner.waiting_count in range(1, 15) and stop.set())
+        waiting = joiner.waiting_count
     return {"examples": train(folder, "loop.yaml")["examples"], "waiting": waiting}
 
 

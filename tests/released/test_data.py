@@ -16,21 +16,21 @@ from tests.cli.admin.commands import run as admin
 from tests.cluster.recipes import rows, run
 from tests.conditions import until
 from tests.e2e.test_recipe import description_in, recipe_in
-from tests.ps.pieces import whole_base
-from tests.released.archives import records_of, unpacked
-from tests.released.commands import learned, scores, verify
+from tests.ps.pieces import assemble_base
+from tests.released.archives import extract_release, records_of
+from tests.released.commands import run_train, scores, verify
 from tests.released.jobs import LEARNED, RECORDED, RELEASES, REPEATED
-from tests.released.loops import ITEMS, USERS, happened, logged_statistics, send_traffic
+from tests.released.loops import ITEMS, USERS, events_between, logged_statistics, send_traffic
 from trilith.base.clock import SystemClock
 from trilith.ingest.log.streams import LogStreams
 from trilith.job import load_job
 from trilith.job.model_spec import TrainedModel
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.whole_shard import read_shard_pieces
-from trilith.serving.replica.served_blocks import served_blocks
+from trilith.serving.replica.served_blocks import make_block_preprocessor
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -67,7 +67,7 @@ def finish_loop(folder: Path, examples_before: int) -> None:
     ]
     found = Counter((example["request_id"], example["click"]) for example in examples)
     assert found == Counter((f"r{n}", int(n in CLICKED)) for n in range(90))
-    resumed = learned(folder, "loop")
+    resumed = run_train(folder, "loop")
     assert (resumed["examples_before"], resumed["examples"]) == (examples_before, 90)
     verify(folder / "stores" / "loop")
 
@@ -80,15 +80,15 @@ def test_released_store_serves_the_same_predictions_and_resumes(
 ) -> None:
     if name == "torch":
         pytest.importorskip("torch", reason="the extra torch is not installed")
-    said = unpacked(release, tmp_path)[name]
+    said = extract_release(release, tmp_path)[name]
     verify(tmp_path / "stores" / name)
     assert scores(tmp_path, name, "ask.jsonl") == pytest.approx(said["probabilities"], abs=1e-6)
-    as_written = learned(tmp_path, name, "--max-examples", LEARNED, "--digest")
+    as_written = run_train(tmp_path, name, "--max-examples", LEARNED, "--digest")
     compared = {"examples", "rows", "auc", "log_loss"}
     if release != "146bcbb":  # whose digest was another function of the same rows
         compared.add("digest")
     assert {key: as_written[key] for key in compared} == {key: said[key] for key in compared}
-    gone_on = learned(tmp_path, name)
+    gone_on = run_train(tmp_path, name)
     assert (gone_on["examples_before"], gone_on["examples"]) == (LEARNED, RECORDED)
     assert gone_on["quarantined"] == 0
     # Only the stored event IDs can identify these repeats.
@@ -100,21 +100,23 @@ def test_released_store_serves_the_same_predictions_and_resumes(
     "release", [release for release, names in RELEASES.items() if "logistic" in names]
 )
 def test_a_released_snapshot_can_be_read(release: str, tmp_path: Path) -> None:
-    unpacked(release, tmp_path)
+    extract_release(release, tmp_path)
     found = admin("snapshot", "verify", "launch", "--target", tmp_path / "stores" / "logistic")
     assert (found.exit_code, "1 of 1 checkpoints" in found.output) == (0, True), found.output
 
 
 def test_rows_without_event_orders_are_migrated_whole(tmp_path: Path) -> None:
     """A restart or a rollback restores the release's checkpoint, and another job's server may follow it."""
-    unpacked("499ec90", tmp_path)
+    extract_release("499ec90", tmp_path)
     location = open_location(str(tmp_path / "stores" / "stateful"))
     manifest = CheckpointCatalog(location).newest_intact()
     assert manifest is not None
-    plan = resolve(load_job(tmp_path / "stateful.yaml")).fitted(TrainedModel(manifest.description))
-    stored = whole_base(read_shard_pieces(location, manifest, manifest.shards[0]))
+    plan = resolve_plan(load_job(tmp_path / "stateful.yaml")).with_stored_model(
+        TrainedModel(manifest.description)
+    )
+    stored = assemble_base(read_shard_pieces(location, manifest, manifest.shards[0]))
     [restored] = restore_shards(location, manifest, plan.shard_specs(1))
-    followed = served_blocks(plan.shard_specs(1))(stored)
+    followed = make_block_preprocessor(plan.shard_specs(1))(stored)
     for name in ("@statistics", "@histories", "@attributes", "@vectors"):
         old = stored.tables[name]
         alive = restored.table(name).contains(old.fids)
@@ -129,10 +131,10 @@ def test_released_events_resume_joining_and_training_at_the_saved_position(
     tmp_path: Path,
 ) -> None:
     """A click may come after the upgrade, or have come before its impression's window ends after it."""
-    said = unpacked("5e68cc3", tmp_path)["loop"]
+    said = extract_release("5e68cc3", tmp_path)["loop"]
     assert said["examples"] + said["waiting"] == 60
     with LogStreams(tmp_path / "events", SystemClock()) as streams:
-        for name, records in happened(60, 90).items():
+        for name, records in events_between(60, 90).items():
             streams.stream(name).append(pa.RecordBatch.from_pylist(records))
     finish_loop(tmp_path, said["examples"])
 
@@ -141,11 +143,11 @@ def test_released_events_resume_joining_and_training_at_the_saved_position(
 def test_released_loop_store_serves_the_same_predictions_and_resumes(
     release: str, tmp_path: Path
 ) -> None:
-    said = unpacked(release, tmp_path)["loop"]
+    said = extract_release(release, tmp_path)["loop"]
     verify(tmp_path / "stores" / "loop")
     found = scores(tmp_path, "loop", "ask-loop.jsonl")
     assert found == pytest.approx(said["probabilities"], abs=1e-6)
-    resumed = learned(tmp_path, "loop")
+    resumed = run_train(tmp_path, "loop")
     assert resumed["examples_before"] == resumed["examples"] == said["examples"]
 
 
@@ -153,7 +155,7 @@ def test_a_released_loop_with_statistics_and_histories_counts_each_event_once(
     tmp_path: Path,
 ) -> None:
     """The release has already counted the views and clicks of the impressions that still wait in its joiner."""
-    unpacked("499ec90", tmp_path)
+    extract_release("499ec90", tmp_path)
     job, impressions = trilith.Job(tmp_path / "loop.yaml"), tmp_path / "events" / "impressions"
     with job.serve() as loop:
         send_traffic(loop, 60, 90)
@@ -177,22 +179,22 @@ def test_a_released_loop_with_statistics_and_histories_counts_each_event_once(
 
 
 def test_packed_statistics_in_a_released_log_and_joiner_reach_the_examples(tmp_path: Path) -> None:
-    served = unpacked("cf08d55", tmp_path)["statistics"]
+    served = extract_release("cf08d55", tmp_path)["statistics"]
     assert logged_statistics(tmp_path / "events" / "impressions") == served
     assert len(logged_statistics(tmp_path / "events" / "examples")) < len(served)
     result = run("join", tmp_path / "loop.yaml", "--to-end")
     assert result.exit_code == 0, result.output
     assert logged_statistics(tmp_path / "events" / "examples") == served
-    resumed = learned(tmp_path, "loop")
+    resumed = run_train(tmp_path, "loop")
     assert (resumed["examples"], resumed["quarantined"]) == (len(served), 0)
 
 
 def test_pending_labels_in_a_released_store_get_the_served_predictions(tmp_path: Path) -> None:
-    said = unpacked("cf08d55", tmp_path)["delayed"]
+    said = extract_release("cf08d55", tmp_path)["delayed"]
     verify(tmp_path / "stores" / "delayed")
     found = scores(tmp_path, "delayed", "ask.jsonl")
     assert found == pytest.approx(said["probabilities"], abs=1e-6)
-    resumed = learned(tmp_path, "delayed", "--predictions", tmp_path / "served.csv")
+    resumed = run_train(tmp_path, "delayed", "--predictions", tmp_path / "served.csv")
     assert (resumed["examples_before"], resumed["examples"]) == (said["examples"], RECORDED)
     assert resumed["quarantined"] == 0
     served = [float(row["probability"]) for row in rows(tmp_path / "served.csv")]
@@ -211,26 +213,26 @@ def test_pending_labels_in_a_released_store_get_the_served_predictions(tmp_path:
 def test_a_released_store_resumes_with_its_old_recipe(
     release, name, has_slates, stacks, tmp_path
 ) -> None:
-    unpacked(release, tmp_path)
+    extract_release(release, tmp_path)
     store, job = tmp_path / "stores" / name, tmp_path / f"{name}.yaml"
     before = description_in(store)
     assert before.recipe is None
     if name == "loop":
         assert run("join", job, "--to-end").exit_code == 0
-    inferred = learned(tmp_path, name)["recipe"]
+    inferred = run_train(tmp_path, name)["recipe"]
     assert (bool(inferred["slates"]["value"]), inferred["stacking"]["value"]) == (
         has_slates,
         stacks,
     )
     assert recipe_in(store)["version"] == 1
-    assert learned(tmp_path, name)["recipe"] == inferred
+    assert run_train(tmp_path, name)["recipe"] == inferred
     trilith.load(job).save(tmp_path / "saved")
     for after in map(description_in, (store, tmp_path / "saved" / "store")):
         assert (after.features, after.dense.keys()) == (before.features, before.dense.keys())
 
 
 def test_a_released_store_opens_without_its_job_file(tmp_path: Path) -> None:
-    said = unpacked("cf08d55", tmp_path)["delayed"]
+    said = extract_release("cf08d55", tmp_path)["delayed"]
     (tmp_path / "delayed.yaml").unlink()
     model = trilith.load(tmp_path / "stores" / "delayed")
     assert model.metrics["log_loss"] == said["log_loss"]

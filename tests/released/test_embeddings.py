@@ -6,7 +6,7 @@ pytest.importorskip("torch", reason="the extra torch is not installed")
 
 import torch
 
-from tests.released.archives import assert_matches, unpacked
+from tests.released.archives import assert_matches, extract_release
 from tests.released.embeddings import AFTER, exported, new_modules, new_optimizer, train
 
 pytestmark = pytest.mark.system
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.system
 
 @pytest.mark.parametrize("form", ["state_dict", "module"])
 def test_released_embeddings_load_and_resume(form, tmp_path):
-    said = unpacked("cf08d55", tmp_path)["embeddings"]
+    said = extract_release("cf08d55", tmp_path)["embeddings"]
     modules = saved = torch.load(tmp_path / "torch" / f"{form}.pt", weights_only=form != "module")
     if form == "state_dict":
         modules = new_modules(seed=2)  # New IDs must use the saved seed instead.

@@ -8,8 +8,8 @@ import typer
 
 from tests.base.test_errors import every_class
 from trilith import TrilithError
-from trilith.cli.admin.exit_codes import code_of as admin_exit_code
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.admin.exit_codes import exit_code_for as admin_exit_code
+from trilith.cli.exit_codes import exit_on_error
 from trilith.ps.net import grpc_errors
 
 TABLE = Path(__file__).with_name("errors.csv").read_text().splitlines()
@@ -34,7 +34,7 @@ def test_released_classes_catch_the_same_errors(classes):
 
 def test_errors_keep_their_exit_codes(classes):
     for name, row in RELEASED.items():
-        with pytest.raises(typer.Exit) as caught, exit_codes("job"):
+        with pytest.raises(typer.Exit) as caught, exit_on_error("job"):
             raise classes[name].__new__(classes[name], "message")
         assert caught.value.exit_code == int(row["exit_code"]), name
 
@@ -44,7 +44,7 @@ def test_server_errors_keep_their_statuses_and_names(classes):
         if "PsError" in released_bases(name):
             error = classes[name].__new__(classes[name], "message")
             assert admin_exit_code(error) == int(row["admin_exit_code"]), name
-            assert grpc_errors.code_of(error).name == row["grpc_status"], name
-            assert grpc_errors.facts_of(error)[0] == row["sent_as"]
-            without_details = grpc_errors.error_of(row["sent_as"], "message", None)
+            assert grpc_errors.grpc_status_code(error).name == row["grpc_status"], name
+            assert grpc_errors.serialize_error(error)[0] == row["sent_as"]
+            without_details = grpc_errors.deserialize_error(row["sent_as"], "message", None)
             assert type(without_details).__name__ in released_bases(name)

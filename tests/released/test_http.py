@@ -10,10 +10,10 @@ import pytest
 
 from tests.conditions import until
 from tests.e2e.serving import serving
-from tests.released.archives import assert_matches, records_of, unpacked
+from tests.released.archives import assert_matches, extract_release, records_of
 from tests.released.exchanges import exchange, is_ready
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,8 +28,8 @@ def server(
 ) -> Iterator[tuple[str, Path]]:
     """Serve the release's store with today's code. Yield the HTTP address and the extracted archive."""
     folder = tmp_path_factory.mktemp("released")
-    unpacked(request.param, folder)
-    with serving(resolve(load_job(folder / "http.yaml"), follow=True)) as run:
+    extract_release(request.param, folder)
+    with serving(resolve_plan(load_job(folder / "http.yaml"), follow=True)) as run:
         address = urlsplit(run.fleet.replica_processes[0].http_url).netloc
         until(lambda: is_ready(address), "the model and the item catalog are loaded")
         yield address, folder
@@ -37,8 +37,8 @@ def server(
 
 def test_api_is_compatible_with_the_released_openapi_document(server: tuple[str, Path]) -> None:
     address, folder = server
-    released = set(facts(json.loads((folder / "openapi.json").read_text())))
-    current = set(facts(exchange(address, "GET", "/openapi.json")["response"]))
+    released = set(flatten_openapi(json.loads((folder / "openapi.json").read_text())))
+    current = set(flatten_openapi(exchange(address, "GET", "/openapi.json")["response"]))
     assert ("/v1/recommend", "post", "200", "version", "shards", "[]", "epoch") in released
     # A request member may become optional, but none may become required.
     required = {
@@ -61,7 +61,7 @@ def test_released_requests_get_the_released_responses(server: tuple[str, Path]) 
     ]
 
 
-def facts(document: dict[str, Any]) -> Iterator[tuple[str, ...]]:
+def flatten_openapi(document: dict[str, Any]) -> Iterator[tuple[str, ...]]:
     """Flatten an OpenAPI document into paths: route, method, "request" or a status, and then JSON members.
 
     A path may end in a type, such as ":string", or in "!" if the member is required. Schema names do not matter.

@@ -14,7 +14,7 @@ from trilith import _moved
 
 @pytest.fixture
 def forget_old_names(monkeypatch):
-    for name in [name for name in sys.modules if _moved.new_name(name)]:
+    for name in [name for name in sys.modules if _moved.current_module_name(name)]:
         monkeypatch.delitem(sys.modules, name)
 
 
@@ -25,7 +25,7 @@ def forget_old_names(monkeypatch):
 def test_deprecated_module_name_imports_the_same_module_with_a_warning(old):
     with pytest.warns(DeprecationWarning, match="has moved to") as caught:
         module = __import__(old, fromlist=["_"])
-    assert module is importlib.import_module(_moved.new_name(old))
+    assert module is importlib.import_module(_moved.current_module_name(old))
     assert module.__name__ == module.__spec__.name != old
     assert {warning.filename for warning in caught} == {__file__}
 
@@ -33,7 +33,7 @@ def test_deprecated_module_name_imports_the_same_module_with_a_warning(old):
 def test_every_module_alias_resolves_and_shadows_no_module():
     root = Path(_moved.__file__).parent
     for old in _moved._MOVED:
-        assert importlib.util.find_spec(_moved.new_name(old) or old), old
+        assert importlib.util.find_spec(_moved.current_module_name(old) or old), old
         assert not root.joinpath(*old.split(".")[1:]).with_suffix(".py").exists(), old
 
 
@@ -66,7 +66,7 @@ def test_a_name_that_never_existed_is_not_found():
     ],
 )
 def test_a_documented_path_is_not_deprecated(module, name):
-    assert _moved.new_name(module) is None
+    assert _moved.current_module_name(module) is None
     with warnings.catch_warnings():
         warnings.filterwarnings("error", ".* has moved to")
         assert getattr(importlib.import_module(module), name)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from trilith.cluster.admin import admin_pb2 as pb
-from trilith.cluster.admin.messages import message_of, report_of
+from trilith.cluster.admin.messages import to_message, to_report
 from trilith.cluster.coordinator import reports
 from trilith.ps import status
 
@@ -21,17 +21,17 @@ LINES = (Path(__file__).parent / "messages.jsonl").read_text(encoding="utf-8").s
 def test_released_messages_decode_and_encode_unchanged(line: str) -> None:
     name, sent, said = json.loads(line)
     kind: Any = getattr(reports, name, None) or getattr(status, name)
-    report = report_of(kind, getattr(pb, name).FromString(bytes.fromhex(sent)))
+    report = to_report(kind, getattr(pb, name).FromString(bytes.fromhex(sent)))
     found = json.loads(json.dumps(asdict(report)))
-    assert _as_far(found, said) == said
-    again = message_of(getattr(pb, name), report)
+    assert _without_new_fields(found, said) == said
+    again = to_message(getattr(pb, name), report)
     assert again.SerializeToString(deterministic=True).hex() == sent
 
 
-def _as_far(found: Any, said: Any) -> Any:
+def _without_new_fields(found: Any, said: Any) -> Any:
     """What was found without the fields that the release did not have."""
     if isinstance(said, dict):
-        return {key: _as_far(found[key], value) for key, value in said.items()}
+        return {key: _without_new_fields(found[key], value) for key, value in said.items()}
     if isinstance(said, list) and len(said) == len(found):
-        return [_as_far(*pair) for pair in zip(found, said, strict=True)]
+        return [_without_new_fields(*pair) for pair in zip(found, said, strict=True)]
     return found

@@ -7,8 +7,8 @@ import sys
 import pytest
 
 import trilith
-from tests.released.archives import assert_matches, assert_resumed, unpacked, unpickled
-from tests.released.commands import learned, verify
+from tests.released.archives import assert_matches, assert_resumed, extract_release, unpickled
+from tests.released.commands import run_train, verify
 from tests.released.models import MODELS, TRAINED, model_results
 
 pytestmark = pytest.mark.system
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.system
 def archive(tmp_path, monkeypatch):
     """Yield the recorded results and the records. Each test must find the computed feature's module itself."""
     monkeypatch.setattr(sys, "path", [*sys.path])
-    said = unpacked("cf08d55", tmp_path)["models"]
+    said = extract_release("cf08d55", tmp_path)["models"]
     yield said, json.loads((tmp_path / "records.json").read_text())
     sys.modules.pop("released_features", None)
 
@@ -47,7 +47,7 @@ def test_released_pickle_loads_completely_and_resumes(name, archive, tmp_path):
     assert_matches(model_results(model, records), said[name]["saved"], name)
     # The digest also covers state that predictions do not use, such as the optimizer's.
     model.save(tmp_path / "copy")
-    assert learned(tmp_path / "copy", "job", "--digest")["digest"] == said[name]["digest"]
+    assert run_train(tmp_path / "copy", "job", "--digest")["digest"] == said[name]["digest"]
 
     resumed = model_results(model.partial_fit(records[TRAINED:], shuffle=False), records)
     assert_resumed(resumed, said[name])
@@ -58,7 +58,7 @@ def test_released_pickle_loads_completely_and_resumes(name, archive, tmp_path):
 @pytest.mark.parametrize("name", MODELS)
 def test_the_job_of_a_released_folder_restores_the_whole_model(name, archive, tmp_path):
     said, _ = archive
-    report = learned(tmp_path / "models" / name, "job", "--digest")
+    report = run_train(tmp_path / "models" / name, "job", "--digest")
     assert (report["examples_before"], report["digest"]) == (TRAINED, said[name]["digest"])
 
 

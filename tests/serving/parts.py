@@ -17,13 +17,13 @@ from trilith.base.clock import ManualClock
 from trilith.base.rpc.tokens import ClientToken
 from trilith.model.models.registry import build_model
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
-from trilith.ps.store.rows import bucket_ranges, in_buckets
+from trilith.ps.store.rows import bucket_ranges, rows_in_buckets
 from trilith.serving.config import ServingConfig
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_store import TableStore
-from trilith.serving.replica.served_blocks import served_blocks
-from trilith.serving.replica.shard_set import owner_of
+from trilith.serving.replica.served_blocks import make_block_preprocessor
+from trilith.serving.replica.shard_set import make_shard_router
 from trilith.serving.sharded.other_parts import OtherParts
 from trilith.serving.sharded.part import NO_BUCKETS, Part
 from trilith.serving.sharded.part_client import PartClient
@@ -56,16 +56,16 @@ class PartedModel:
             {TABLE: partial(TableStore, self.table, seed=SEED)},
             ManualClock(NOW_US + 1_000_000),
             shards=SHARDS,
-            owner=owner_of(SHARDS),
+            owner=make_shard_router(SHARDS),
             dense=self.shapes,
-            prepare=served_blocks([], buckets=buckets),
+            prepare=make_block_preprocessor([], buckets=buckets),
         )
 
     def predictor(self, of: Replica | OtherParts) -> Predictor:
         held = of.held if isinstance(of, OtherParts) else of
         return Predictor(SPEC, self.make_model, held, ManualClock(NOW_US + 1_000_000), weights=of)
 
-    def even_blocks(self, epoch: int) -> list[Block]:
+    def uniform_blocks(self, epoch: int) -> list[Block]:
         """As blocks(), and every weight is the number of the epoch."""
         return self.blocks(epoch, even=True)
 
@@ -98,7 +98,7 @@ class PartedModel:
                 sealed_us=NOW_US + epoch * 1_000,
                 ingest_us=None,
                 positions={},
-                tables={TABLE: in_buckets(rows, *buckets)},
+                tables={TABLE: rows_in_buckets(rows, *buckets)},
                 dense=dense if shard == 0 else {},
                 filters={},
             )
@@ -137,7 +137,7 @@ class PartServers:
         for replica in self.replicas:
             apply(replica, blocks)
 
-    def front(
+    def make_front_replica(
         self,
         blocks: Sequence[Block],
         own: Part | None = None,

@@ -101,7 +101,7 @@ def assert_equal(process: ReplicaProcess, leaders: Leaders) -> None:
         np.testing.assert_array_equal(weights.dense[name], wanted)
 
 
-def answers(client: PredictClient) -> bool:
+def is_responding(client: PredictClient) -> bool:
     try:
         client.predict(CONTEXT, TWO)
     except PredictError:

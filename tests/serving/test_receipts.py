@@ -81,7 +81,9 @@ def test_a_response_that_arrives_after_the_deadline_is_discarded(
     ):
         client.predict(CONTEXT, ITEMS, request_id="before")
         until(lambda: served.written, "the receipt has arrived")
-        while served.server.requests().responded < 2:  # until the server has finished one in time
+        while (
+            served.server.request_counts().success_count < 2
+        ):  # until the server has finished one in time
             client.get_model()
             passing.clear()
             with pytest.raises(PredictError):
@@ -90,7 +92,7 @@ def test_a_response_that_arrives_after_the_deadline_is_discarded(
         client.predict(CONTEXT, ITEMS, request_id="after")
         until(lambda: "after" in served.written, "the last receipt has arrived")
     assert served.written == ["before"] * TOP + ["after"] * TOP
-    assert served.server.requests().unused_impressions >= TOP
+    assert served.server.request_counts().unused_impressions >= TOP
     assert served.count("unconfirmed") == 0
 
 
@@ -106,15 +108,16 @@ def test_only_the_winner_of_a_hedged_call_is_logged() -> None:
         ThreadPoolExecutor(1) as thread,
     ):
         for served in (loser, winner):
-            served.server.get_ready()
+            served.server.warm_up()
         until(
-            lambda: all(server.is_connected for server in client._roster.in_turn()), "both are up"
+            lambda: all(server.is_connected for server in client._servers.round_robin()),
+            "both are up",
         )
         slow_passes.clear()
         fast_passes.clear()
         call = thread.submit(client.predict, CONTEXT, ITEMS, request_id="hedged")
         until(
-            lambda: all(served.server.requests().responded for served in (loser, winner)),
+            lambda: all(served.server.request_counts().success_count for served in (loser, winner)),
             "both ended",
         )
         fast_passes.set()
@@ -195,7 +198,7 @@ def test_client_stops_sending_receipts_to_a_server_without_impressions(
         make_world().server() as server,
         PredictClient(server.target, timeout_s=DEADLINE_S) as client,
     ):
-        [upstream] = client._roster.in_turn()
+        [upstream] = client._servers.round_robin()
 
         def has_stopped() -> bool:
             client.predict(CONTEXT, ITEMS, request_id="the client's own")

@@ -15,8 +15,8 @@ from tests.ps.net.leaders import Leaders
 from tests.serving.learning import learn, make_specs
 from tests.serving.replica_processes import (
     FakeCoordinator,
-    answers,
     assert_equal,
+    is_responding,
     make_process,
     running,
     wait_for,
@@ -32,7 +32,7 @@ from trilith.serving.errors import NoReplicaError, PredictError
 from trilith.serving.exploration.policies import Explore, Thompson
 from trilith.serving.heartbeat import DesiredReplicaState
 from trilith.serving.multiprocess.process_pool import MultiprocessServer
-from trilith.serving.replica.evidence import evidence_of
+from trilith.serving.replica.evidence import evidence_table_name
 from trilith.serving.server.impressions import ImpressionSink
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ def test_process_loads_the_evidence_of_each_weight(tmp_path: Path) -> None:
     leaders.save()
     process = make_process(leaders, FakeCoordinator(leaders), specs=specs)
     process.start()
-    name, explore = evidence_of(TABLE), Explore(Thompson())
+    name, explore = evidence_table_name(TABLE), Explore(Thompson())
     try:
         for _ in range(2):
             wait_for(process, leaders)
@@ -130,7 +130,7 @@ def test_nothing_is_served_before_the_model_is_complete(leaders: Leaders) -> Non
             client.predict(CONTEXT, TWO)
         assert not process.hello().status.ready
         coordinator.error = None
-        until(lambda: answers(client))
+        until(lambda: is_responding(client))
 
 
 def test_starting_replica_is_ready_only_after_catching_up_with_the_leaders(
@@ -140,7 +140,7 @@ def test_starting_replica_is_ready_only_after_catching_up_with_the_leaders(
     leaders.save()
     leaders.learn(3)
     leaders.seal()
-    leaders.cut_off()
+    leaders.disconnect_all()
     with running(leaders, FakeCoordinator(leaders)) as process:
         until(lambda: len(process.replica.version().shards) == 2, "the checkpoint is read")
         assert not process.replica.ready
@@ -148,7 +148,7 @@ def test_starting_replica_is_ready_only_after_catching_up_with_the_leaders(
         process.replica.when_ready(
             lambda: at.append(tuple(shard.epoch for shard in process.replica.version().shards))
         )
-        leaders.fix()
+        leaders.reconnect_all()
         wait_for(process, leaders)
         until(lambda: at, "it is told")
         assert at == [tuple(cursor.epoch for cursor in leaders.cursors())]
@@ -233,7 +233,7 @@ def test_stopping_a_replica_fails_no_call(leaders: Leaders) -> None:
                 return
 
     with PredictClient([process.address for process in processes], timeout_s=DEADLINE_S) as client:
-        until(lambda: answers(client))
+        until(lambda: is_responding(client))
         threads = [threading.Thread(target=load, args=(client,)) for _ in range(2)]
         for thread in threads:
             thread.start()

@@ -143,7 +143,7 @@ def trainers_table() -> Table:
     return table
 
 
-def predicted(server: PredictServer) -> float:
+def predict_call_count(server: PredictServer) -> float:
     """How many Predict calls the server has answered."""
     labels = {"method": "Predict", "code": "OK"}
     found = server.metrics.registry.get_sample_value("trilith_serving_requests_total", labels)
@@ -152,8 +152,8 @@ def predicted(server: PredictServer) -> float:
 
 def wait_until_used(client: PredictClient, *targets: str) -> None:
     """Wait until a client knows that these servers answer: before, it asks whoever is connected first."""
-    requested = [server for server in client._roster._servers if server.target in targets]
+    requested = [server for server in client._servers._servers if server.target in targets]
     until(
-        lambda: all(server.is_good() and server.is_connected for server in requested),
+        lambda: all(server.is_healthy() and server.is_connected for server in requested),
         f"use of {targets}",
     )

@@ -16,7 +16,7 @@ from contextlib import nullcontext
 
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
-from tests.simulation.planted import PLANTED, planted
+from tests.simulation.planted import PLANTED, planted_bug
 from tests.simulation.run import run
 from tests.simulation.search import record_seeds
 from tests.simulation.sweep import sweep
@@ -42,7 +42,7 @@ def main() -> None:
         found = sweep(range(options.first, options.first + options.runs), bug=options.plant)
         print(found)
         sys.exit(bool(found.violations))
-    with nullcontext() if options.plant is None else planted(options.plant):
+    with nullcontext() if options.plant is None else planted_bug(options.plant):
         outcome = run(options.seed)
     print(*outcome.events, f"trace {outcome.digest}", sep="\n")
     sys.exit(outcome.violation is not None)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.store import MemoryStore
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.inventory import names_of
+from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.names import manifest_name
 from trilith.ps.store.retention import prune
 from trilith.ps.store.serving_record import ModelSource
@@ -38,7 +38,7 @@ class Challenger:
     def commit(self, manifest: Manifest) -> None:
         """Copy a checkpoint. Call this within Scheduler.atomic()."""
         cluster = self._cluster
-        for name in (*names_of(manifest), manifest_name(manifest.at)):
+        for name in (*manifest_file_names(manifest), manifest_name(manifest.at)):
             self.store.create(name, cluster.store.read(name))
         keep = KeepSection(cluster.setup.keep_checkpoints)
         if len(self.store.list("commits")) > 2 * keep.checkpoints:

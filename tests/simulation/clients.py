@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import JobBusyError, ShardUnavailableError
-from trilith.ps.net.selection import Selection, selected
+from trilith.ps.net.selection import Selection, apply_selection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -93,12 +93,12 @@ class ShardClient:
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
         call = self._send("read", lambda server: server.read(after, wait_s), wait_s)
-        return [selected(block, selection) for block in call.result()]
+        return [apply_selection(block, selection) for block in call.result()]
 
     def base(self, selection: Selection | None = None) -> Iterator[Block]:
         pieces = self._send("base", lambda server: server.base()).result()
         while piece := self._send("base", lambda _: next(pieces, None)).result():
-            yield selected(piece, selection)
+            yield apply_selection(piece, selection)
 
     def close(self) -> None:
         self._is_closed = True
@@ -118,7 +118,7 @@ class ShardClient:
         process, server = self._cluster.servers[self._address]
 
         def handle() -> Any:
-            server.check(self._shard, self._shards, name, self._generation)
+            server.check_can_serve(self._shard, self._shards, name, self._generation)
             return do(server)
 
         call = self._cluster.network.send(where, process, name, handle, _DATA_S + wait_s, after)

@@ -25,7 +25,7 @@ from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.coordinator import holds, ownership, trainers
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operations import retirement
-from trilith.cluster.coordinator.operations.retirement import Retirement
+from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
 from trilith.cluster.coordinator.parallelism import WorkerLimit
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.engine import checkpoint_store
@@ -238,7 +238,7 @@ class Cluster:
             is_current=is_current,
         )
         if self.setup.active_limits:
-            coordinator.job.ownership._parallelism.limit = self._active_limit
+            coordinator.job.ownership._parallelism.worker_limit = self._active_limit
         return coordinator
 
     def _active_limit(self, workers: int) -> WorkerLimit:
@@ -273,7 +273,7 @@ class Cluster:
                 self._is_running = True
                 self.add_members(*self.size)
                 self.end_surplus()
-            coordinator.start(Retirement(coordinator).step)
+            coordinator.start(OffsetRetirement(coordinator).step)
             if guard is not None:
                 scheduler.spawn("guard", guard.run, own)
             if instance.running is own:
@@ -343,7 +343,7 @@ class _NoServer:
     """Takes the place of a replica's gRPC server. Checks read the replica's weights directly."""
 
     port, http_port, config = 1, None, None
-    metrics = SimpleNamespace(answers_by_model=dict)
+    metrics = SimpleNamespace(predictions_by_model=dict)
 
     def __init__(self, predictor: Predictor, *_: object) -> None:
         self.live = predictor.name
@@ -354,10 +354,10 @@ class _NoServer:
     def serve(self, _: object, split: TrafficSplit) -> None:
         self.live = split.live
 
-    def requests(self) -> RequestCounts:
+    def request_counts(self) -> RequestCounts:
         return RequestCounts()
 
-    def withdraw(self) -> None:
+    def mark_not_ready(self) -> None:
         pass
 
     def stop(self) -> None:

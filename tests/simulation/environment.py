@@ -86,7 +86,7 @@ def _replace(patch: pytest.MonkeyPatch, scheduler: Scheduler, seed: int) -> None
         thread_time=scheduler.monotonic_s,
     )
     _substitute(patch, clock, "time", time)
-    _substitute(patch, LeaseHolder, "of_this_process", holder)
+    _substitute(patch, LeaseHolder, "for_this_process", holder)
     _substitute(patch, priority, "lower_priority", lambda _: None)
     _substitute(patch, threading.Thread, "start", reject)
     _substitute(patch, threading.Condition, "wait", reject)

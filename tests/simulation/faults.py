@@ -148,29 +148,33 @@ class Faults:
         self._on_process("replacement of a live process", involved, fault)
 
     def _bad_network(self, _: Process | None) -> None:
-        self._meanwhile("lossy network", self._cluster.network, loss_share=0.04, delay_share=0.08)
+        self._override_during_outage(
+            "lossy network", self._cluster.network, loss_share=0.04, delay_share=0.08
+        )
 
     def _store_outage(self, _: Process | None) -> None:
-        self._meanwhile("store outage", self._cluster.store, is_down=True)
+        self._override_during_outage("store outage", self._cluster.store, is_down=True)
 
     def _full_disk(self, _: Process | None) -> None:
-        self._meanwhile("full disk", self._cluster.store, is_full=True)
+        self._override_during_outage("full disk", self._cluster.store, is_full=True)
 
     def _unreadable_shard(self, _: Process | None) -> None:
         store = self._random.choice([self._cluster.store] * 3 + [self._cluster.challenger.store])
         shard = self._random.choice([0, 1, 1])
-        self._meanwhile("unreadable shard", store, unreadable=f"shard-{shard:04d}")
+        self._override_during_outage("unreadable shard", store, unreadable=f"shard-{shard:04d}")
 
     def _store_errors(self, _: Process | None) -> None:
-        self._meanwhile("store errors", self._cluster.store, error_share=0.08)
+        self._override_during_outage("store errors", self._cluster.store, error_share=0.08)
 
     def _slow_store(self, _: Process | None) -> None:
-        self._meanwhile("slow store", self._cluster.store, delay_share=0.15)
+        self._override_during_outage("slow store", self._cluster.store, delay_share=0.15)
 
     def _stalls(self, _: Process | None) -> None:
-        self._meanwhile("stalled threads", self._scheduler, stall_share=0.2, longest_stall_s=3.0)
+        self._override_during_outage(
+            "stalled threads", self._scheduler, stall_share=0.2, longest_stall_s=3.0
+        )
 
-    def _meanwhile(self, kind: str, target: object, **settings: float | str) -> None:
+    def _override_during_outage(self, kind: str, target: object, **settings: float | str) -> None:
         """Change some settings for the length of an outage."""
         self._record(kind)
         for name, value in settings.items():

@@ -49,13 +49,13 @@ class Files:
         scheduler.spawn("files", run)
 
     def _delete(self) -> list[str]:
-        names = self._some([name for name in FILES if name not in self._stream.unlisted])
+        names = self._sample_names([name for name in FILES if name not in self._stream.unlisted])
         self._stream.unlist(names)
         return names
 
     def _restore(self) -> list[str]:
         stream = self._stream
-        names = self._some(sorted(stream.unlisted - stream.compacted))
+        names = self._sample_names(sorted(stream.unlisted - stream.compacted))
         stream.unlisted -= set(names)
         return names
 
@@ -65,10 +65,12 @@ class Files:
         if newest is None or self._operator.is_rolling_back or self._cluster.setup.rolls_back:
             return self._delete()
         listed = [name for name in FILES if name not in stream.unlisted]
-        names = self._some([name for name in listed if self._checker.has_trained(newest, name)])
+        names = self._sample_names(
+            [name for name in listed if self._checker.has_trained(newest, name)]
+        )
         if names:
             stream.compact(names)
         return names
 
-    def _some(self, names: list[str]) -> list[str]:
+    def _sample_names(self, names: list[str]) -> list[str]:
         return sorted(self._random.sample(names, min(len(names), self._random.choice([2, 3]))))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from tests.simulation.scheduler import Process
 from trilith.base.errors import PsError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
-from trilith.ps.store.tasks import run_in_place
+from trilith.ps.store.tasks import run_tasks_serially
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -41,15 +41,15 @@ class Fleet:
         instances = self._cluster.shard_instances
         return instances[shard] if shard < len(instances) else []
 
-    def capacity_for(self, shards: int) -> str:
+    def describe_capacity(self, shards: int) -> str:
         return f"there is room for {shards} shards"
 
     def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
         del deadline_s
         cluster = self._cluster
-        requested.goes_on()
+        requested.end_wait()
         while shards > len(cluster.shard_instances) and not cluster.has_room:
-            requested.waits_for("room", "free: nothing")
+            requested.report_waiting("room", "free: nothing")
             cluster.scheduler.sleep(_POLL_S)
         if self._is_current:
             added = cluster.add_shards(shards)
@@ -81,14 +81,14 @@ class Fleet:
         added = cluster.add_members(workers, replicas) if self._is_current else []
         cluster.changed.wait_for(lambda: all(instance.process for instance in added), _START_S)
         try:
-            requested.goes_on()
+            requested.end_wait()
             yield commit
         except PsError:  # not `finally`, because a killed coordinator cleans nothing up
             end_surplus()
             raise
         end_surplus()
 
-    def let_go(self) -> None:
+    def stop_restarting(self) -> None:
         if self._is_current:
             self._cluster.is_ending = True
 
@@ -105,20 +105,20 @@ class Fleet:
         def run_late(task: StoreTask[Any]) -> None:
             scheduler.sleep(_LATE_TASK_S)
             with suppress(PsError):
-                run_in_place(location, [task])
+                run_tasks_serially(location, [task])
 
         for task in () if self._cluster.setup.is_local else tasks:
             scheduler.spawn(str(task), partial(run_late, task), Process(f"late task: {task}"))
-        return run_in_place(location, tasks, on_written)
+        return run_tasks_serially(location, tasks, on_written)
 
-    def absent(self) -> dict[str, str]:
+    def down_reasons(self) -> dict[str, str]:
         return {
             instance.name: "killed"
             for instance in self._cluster.instances
             if instance.process is None
         }
 
-    def nudge(self) -> None:
+    def request_heartbeat(self) -> None:
         cluster = self._cluster
         if cluster.setup.is_local:
             for instance in (*cluster.worker_instances, *cluster.replica_instances):

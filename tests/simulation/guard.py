@@ -27,16 +27,16 @@ class _Detector:
         return ["bad data"] if self._cluster.has_bad_data else []
 
     @property
-    def is_only_model(self):
+    def is_model_only_anomaly(self):
         return not self._cluster.has_bad_data
 
-    def accept(self):
+    def accept_as_normal(self):
         self._cluster.has_bad_data = False
 
     def is_ready(self, _):
         return True
 
-    def close(self, *_):
+    def close_window(self, *_):
         pass
 
 
@@ -45,18 +45,18 @@ class ScriptedGuard(PublishingGuard):
 
     def __init__(self, cluster, coordinator):
         super().__init__(coordinator, coordinator.plan.guard)
-        store, number_at = coordinator.job.store, self._windows.number_at
+        store, number_at = coordinator.job.store, self._windows.window_index_at
 
         def closed(_):
             return [(number_at(0 if store.newest is None else store.newest.event_ts_us), None)]
 
         self._guard = _Detector(cluster)
         self._windows = SimpleNamespace(
-            closed=closed, open=lambda _: None, begin_at=lambda _: None, number_at=number_at
+            closed=closed, open=lambda _: None, begin_at=lambda _: None, window_index_at=number_at
         )
 
-    def _relevant(self, _, seen):
+    def _filter_observation(self, _, seen):
         return seen
 
-    def _save(self, *, at_once=False):
+    def _save_baseline(self, *, at_once=False):
         """Save nothing, because the detector has no baseline."""

@@ -24,16 +24,16 @@ from trilith.base.errors import (
     StoreUnavailableError,
 )
 from trilith.cluster.coordinator import barrier
-from trilith.cluster.coordinator.leaders import Leaders
+from trilith.cluster.coordinator.leaders import LeaderRegistry
 from trilith.cluster.coordinator.operations import rollback
 from trilith.ps.server import concurrent_shard
 from trilith.ps.server.concurrent_shard import ConcurrentShard
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.inventory import names_of
+from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.manifest import decode_manifest
 from trilith.ps.store.names import MANIFESTS, RETIRED
 from trilith.ps.store.restore import restore_shards
-from trilith.ps.store.retired import with_retired
+from trilith.ps.store.retired import load_retired
 from trilith.serving import replica_process
 from trilith.serving.replica.freshness import ShardVersion
 from trilith.serving.replica.replica import Replica
@@ -90,7 +90,7 @@ class Checker:
         self._late: set[Cursor] = set()
         # The process that first led a shard at a generation, by (shard, generation).
         self._leaders: dict[tuple[int, int], str] = {}
-        self._published: dict[tuple[Leaders, int], int] = {}
+        self._published: dict[tuple[LeaderRegistry, int], int] = {}
         self._fences: dict[tuple[ConcurrentShard, str], int] = {}
         self._furthest: Counter[str] = Counter()
         # The latest barrier that all workers have reached: its job, its number, and the processes of those workers.
@@ -102,7 +102,7 @@ class Checker:
         shards = len(manifest.shards)
         try:
             with self._scheduler.atomic():
-                with_retired(self._cluster.store, manifest.positions)
+                load_retired(self._cluster.store, manifest.positions)
                 restored = restore_shards(self._cluster.store, manifest, specs_for(shards))
         except StoreError as error:
             self._scheduler.fail(RESTORES, f"checkpoint {manifest.at}: {error}")
@@ -137,11 +137,11 @@ class Checker:
         reached = [self.expanded(chain.positions) for chain in newest.shards] if newest else []
         always_listed = stream.lengths.keys() - stream.ever_unlisted
         if not reached or not all(
-            stream.is_read(positions, always_listed) for positions in reached
+            stream.is_fully_read(positions, always_listed) for positions in reached
         ):
             self._scheduler.fail(FINISHED, f"the shards are at {reached} of {stream.lengths}")
 
-    def replicas_hold(self, skips: Skips) -> bool:
+    def replicas_serve_all(self, skips: Skips) -> bool:
         """Return whether every replica serves the counts of the whole stream."""
         return self.served.have_converged(skips)
 
@@ -153,13 +153,14 @@ class Checker:
 
     def expanded(self, positions: Positions) -> Positions:
         """Return positions with the offsets of deleted files, even if their file has been pruned."""
-        return with_retired(self._retired, positions)
+        return load_retired(self._retired, positions)
 
     def has_trained(self, manifest: Manifest, partition: str) -> bool:
         """Return whether all shards of a checkpoint have read a partition to its end."""
         stream = self._cluster.stream
         return all(
-            stream.is_read(self.expanded(chain.positions), [partition]) for chain in manifest.shards
+            stream.is_fully_read(self.expanded(chain.positions), [partition])
+            for chain in manifest.shards
         )
 
     def _on_file(self, name: str, is_written: bool) -> None:
@@ -182,7 +183,7 @@ class Checker:
         if before is not None and (at.generation, at.epoch) < before.at[::-1]:
             self._late.add(at)
             return
-        self.newest, self._needed = manifest, set(names_of(manifest))
+        self.newest, self._needed = manifest, set(manifest_file_names(manifest))
         self.checkpoints += 1
         self.check_checkpoint(manifest)
         if self._cluster.setup.has_challenger and at in self.counts:
@@ -202,8 +203,8 @@ class Checker:
         if other != process:
             self._scheduler.fail(ONE_LEADER, f"{other} and {process} both lead {key}")
 
-    def on_routing(self, leaders: Leaders, *_: object) -> None:
-        for shard, led in leaders.all().items():
+    def on_routing(self, leaders: LeaderRegistry, *_: object) -> None:
+        for shard, led in leaders.by_shard().items():
             generation = led.leader.generation
             if generation < self._published.get((leaders, shard), 0):
                 self._scheduler.fail(ONE_LEADER, f"shard {shard} returns to an earlier leader")
@@ -228,7 +229,9 @@ class Checker:
         if self._barrier is None or coordinator is None:
             return
         job, number, workers = self._barrier
-        is_raised = job is coordinator.job and job.barrier._wanted and job.barrier._number == number
+        is_raised = (
+            job is coordinator.job and job.barrier._request_count and job.barrier._number == number
+        )
         if is_raised and scheduler.current.process in workers:
             for span in push.spans:
                 if span.end > self._furthest[span.partition]:
@@ -249,7 +252,7 @@ class Checker:
 def checked(cluster: Cluster) -> Iterator[Checker]:
     """Check the invariants of a cluster for as long as the context lasts."""
     checker = Checker(cluster)
-    served, push, switch_to = checker.served, ConcurrentShard.push, rollback.switch_to
+    served, push, switch_to = checker.served, ConcurrentShard.push, rollback.switch_to_checkpoint
 
     def checked_push(shard: ConcurrentShard, sent: Push) -> Any:
         is_fenced = checker.is_fenced(shard, sent)
@@ -267,13 +270,13 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
             raise
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rollback, "switch_to", checked_switch)
+        patch.setattr(rollback, "switch_to_checkpoint", checked_switch)
         patch.setattr(ConcurrentShard, "push", checked_push)
         _observe(patch, ConcurrentShard, "lead", checker.on_lead)
         _observe(patch, ConcurrentShard, "roll_back", checker.on_lead)
         _observe(patch, ConcurrentShard, "fence", checker.on_fence)
-        _observe(patch, Leaders, "_replace_all", checker.on_routing)
-        _observe(patch, barrier, "_wait_still", checker.on_barrier)
+        _observe(patch, LeaderRegistry, "_set_leaders", checker.on_routing)
+        _observe(patch, barrier, "_wait_until_paused", checker.on_barrier)
         _observe(patch, ShardClient, "begin_push", checker.on_send)
         for owner, name, after in (
             (ShardVersion, "of", served.on_version),

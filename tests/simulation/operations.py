@@ -87,11 +87,11 @@ class Operator:
         self._active += 1
         self._scheduler.spawn("operator", run)
 
-    def check_promises(self) -> None:
+    def check_operations_durable(self) -> None:
         """Check that the store still has the effects of the completed operations."""
         scheduler, newest = self._scheduler, self._checker.newest
         with scheduler.atomic():
-            pinned = CheckpointCatalog(self._cluster.store).survey().pins
+            pinned = CheckpointCatalog(self._cluster.store).take_inventory().pins
         for name in self._snapshots:
             if name not in pinned:
                 scheduler.fail(DURABLE, f"snapshot {name} is gone")
@@ -169,7 +169,7 @@ class Operator:
             checkpoint
             for checkpoint in checkpoints
             if epoch in (None, checkpoint.epoch)
-            and stream.is_read(checker.expanded(checkpoint.positions), stream.compacted)
+            and stream.is_fully_read(checker.expanded(checkpoint.positions), stream.compacted)
         ]
         if not checkpoints:
             raise NoCheckpointError("no checkpoint has trained on the compacted files")
@@ -236,4 +236,4 @@ class Operator:
 
 
 def _is_loaded(target: JobTarget) -> bool:
-    return all(model.ready == model.replicas for model in target._listed())
+    return all(model.ready == model.replicas for model in target._served_models())

@@ -12,7 +12,7 @@ import pytest
 
 from trilith.cluster.coordinator import barrier
 from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
-from trilith.cluster.coordinator.leadership import Leadership
+from trilith.cluster.coordinator.leadership import LeaderElector
 from trilith.cluster.coordinator.operations import resharding, rollback
 from trilith.ps.server import saving
 from trilith.ps.shard.progress import Progress
@@ -44,13 +44,13 @@ BUGS = {
     ),
     "election": Bug(
         "a new leader reuses the generation of its predecessor",
-        Leadership._have_led,
+        LeaderElector._elect_and_activate,
         "job.store.draw()",
         "(before and before.leader.generation) or job.store.draw()",
     ),
     "commit": Bug(
         "a checkpoint names a block that the store has failed to write",
-        saving.save,
+        saving.save_blocks,
         "n_bytes = write_block(location, merged.block, on_progress)",
         "try:\n        n_bytes = write_block(location, merged.block)\n"
         "    except Exception:\n        n_bytes = 0",
@@ -63,13 +63,13 @@ BUGS = {
     ),
     "barrier": Bug(
         "the barrier does not wait for workers to pause",
-        barrier._moving,
+        barrier._unpaused_workers,
         "heartbeat.barrier != number",
         "False",
     ),
     "resharding": Bug(
         "the new shards are published before their bases are committed",
-        resharding._commit,
+        resharding._commit_new_shards,
         "coordinator.checkpoints.commit_chains()",
         "store.present()",
     ),
@@ -81,7 +81,7 @@ REVERTED = {
     "retired-offsets": [
         Bug(
             "workers take a file with a retired offset for unread",
-            AssignedStream.all_states.fget,
+            AssignedStream.full_positions.fget,
             "if retired else",
             "if False else",
         )
@@ -89,20 +89,25 @@ REVERTED = {
     "pruned-target": [
         Bug(
             "a rollback does not pin its checkpoint",
-            rollback._checked.__wrapped__,
+            rollback._validate.__wrapped__,
             "with store.maintenance.pinned(target.at):",
             "if True:",
         )
     ],
     "mixed-versions": [
-        Bug("a switch starts unchecked", Replica.verified, "if self.ready else", "if False else"),
+        Bug(
+            "a switch starts unchecked",
+            Replica.verify_snapshots,
+            "if self.ready else",
+            "if False else",
+        ),
         Bug("a failed switch is not reported", Replica.describe_fault, "fault is None", "True"),
         Bug("the versions hide a mix", ShardSet.with_rows_of, "(other or one)", "one"),
     ],
     "resharded-history": [
         Bug(
             "a rollback ignores that its checkpoint cannot be resharded",
-            rollback._layout_for.__wrapped__,
+            rollback._use_checkpoint_layout.__wrapped__,
             "if target.aligned or",
             "if True or",
         )
@@ -110,7 +115,7 @@ REVERTED = {
     "resharded-hold": [
         Bug(
             "a replica that must change its shard count ignores the held checkpoint",
-            LeaderReplication.turn_to,
+            LeaderReplication.set_routing_table,
             "if publishing or",
             "if publishing or not self._replica.follows(routing_table.shards) or",
         )
@@ -120,7 +125,7 @@ PLANTED = {name: [bug] for name, bug in BUGS.items()} | REVERTED
 
 
 @contextmanager
-def planted(name: str) -> Iterator[None]:
+def planted_bug(name: str) -> Iterator[None]:
     """Run the product with one of PLANTED."""
     with pytest.MonkeyPatch.context() as patch:
         for bug in PLANTED[name]:

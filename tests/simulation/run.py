@@ -143,10 +143,10 @@ class _Run:
             scheduler.log("the job is restarted")
             self._cluster.shut_down()
             self._cluster.start()
-            ending = self._serve_calmly
+            ending = self._serve_without_faults
         self._checker.check_finished()
         self._checker.check_retained()
-        self._operator.check_promises()
+        self._operator.check_operations_durable()
 
     # Each way to end a job returns whether the job reports that it finished.
 
@@ -160,7 +160,7 @@ class _Run:
         self._converge()
         return self._stop(faults=self._random.choice([0, 1]))
 
-    def _serve_calmly(self) -> bool:
+    def _serve_without_faults(self) -> bool:
         self._converge()
         if not self._stop(faults=0):
             self._scheduler.fail(PROGRESS, "the job cannot stop although there are no faults")
@@ -179,12 +179,12 @@ class _Run:
 
         def has_converged() -> bool:
             coordinator = self._cluster.coordinator
-            return self._is_finished() and self._checker.replicas_hold(
+            return self._is_finished() and self._checker.replicas_serve_all(
                 coordinator.job.ownership.skips
             )
 
         self._await(self._is_finished, "the job does not finish")
-        if not self._scheduler.until(self._checker.served.obey, _CONVERGENCE_S, 0.2):
+        if not self._scheduler.until(self._checker.served.are_holds_respected, _CONVERGENCE_S, 0.2):
             self._scheduler.fail(HELD, "a replica does not serve the held checkpoint")
         cluster = self._cluster
         cluster.has_bad_data = False

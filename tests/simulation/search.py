@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tests.simulation.invariants import BARRIER, FENCED, FINISHED, ONCE, ONE_LEADER, RESTORES
-from tests.simulation.planted import BUGS, planted
+from tests.simulation.planted import BUGS, planted_bug
 from tests.simulation.run import run
 from tests.simulation.served import HELD, ONE_VERSION
 
@@ -39,7 +39,7 @@ INVARIANTS = {
 
 def search(bug: str, seeds: Iterable[int]) -> Outcome | None:
     """Plant a bug, and return the first run that violates the bug's invariant."""
-    with planted(bug):
+    with planted_bug(bug):
         failed = (outcome for outcome in map(run, seeds) if outcome.violation)
         wanted = INVARIANTS[bug]
         return next(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tests.simulation.challenger import NAME
-from tests.simulation.stream import TABLE, counts_in, expected_counts, of_shard
+from tests.simulation.stream import TABLE, counts_for_shard, counts_in, expected_counts
 from trilith.ps.store.rows import bucket_ranges
 
 if TYPE_CHECKING:
@@ -50,12 +50,12 @@ class ServedChecker:
         cluster, checker = self._cluster, self._checker
         with self._scheduler.atomic():
             leaders = [
-                led.instance.program for led in cluster.coordinator.job.leaders.all().values()
+                led.instance.program for led in cluster.coordinator.job.leaders.by_shard().values()
             ]
-            if len(leaders) < cluster.coordinator.job.shards or None in leaders:
+            if len(leaders) < cluster.coordinator.job.shard_count or None in leaders:
                 return False
             positions = checker.expanded(leaders[0].hello().positions)
-            if not cluster.stream.is_read(positions, cluster.stream.partitions()):
+            if not cluster.stream.is_fully_read(positions, cluster.stream.partitions()):
                 return False
             counts = expected_counts(positions, skips)
             if cluster.setup.memory_rows:
@@ -63,13 +63,13 @@ class ServedChecker:
         newest = None if checker.newest is None else checker.newest.at
         return self._serve(None, counts) and self._serve_challenger(newest)
 
-    def obey(self) -> bool:
+    def are_holds_respected(self) -> bool:
         """Return whether every replica serves the checkpoints of the pause or alarm, if there is one."""
         coordinator = self._cluster.coordinator
         if coordinator is None:
             return False
         state, counts = coordinator.job.publishing, self._checker.counts
-        if state.is_on:
+        if state.is_enabled:
             return True
         if self._has_challenger() and not self._serve_challenger(state.others.get(NAME)):
             return False
@@ -103,7 +103,7 @@ class ServedChecker:
             if (version.shard, version.epoch, version.sealed_us) in self._live_bases:
                 continue
             positions = checker.expanded(self._positions[version])
-            found = of_shard(served, version.shard, count)
+            found = counts_for_shard(served, version.shard, count)
             expected = (
                 expected_counts(positions, skips, version.shard, count)
                 for skips in reversed(checker.skips)
@@ -148,7 +148,7 @@ class ServedChecker:
         """Return whether the replicas serve this checkpoint of the challenger, and agree on the live model."""
         if not self._has_challenger():
             return True
-        live, counts = self._cluster.coordinator.models.live, self._checker.counts
+        live, counts = self._cluster.coordinator.models.live_model, self._checker.counts
         return (
             at in counts
             and self._serve(NAME, counts[at])

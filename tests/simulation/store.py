@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError, StoreUnavailableError
-from trilith.ps.store.location import FileInfo, Listing, Location, check_name
+from trilith.ps.store.location import FileInfo, Listing, Location, split_safe_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -43,7 +43,7 @@ class MemoryStore(Location):
         self.errors = 0
 
     def read(self, name: str) -> bytes:
-        self._travel(name, fails=bool(self.unreadable) and self.unreadable in name)
+        self._simulate_transit(name, fails=bool(self.unreadable) and self.unreadable in name)
         if name not in self._files:
             raise FileMissingError(self.url, name)
         return self._files[name][0]
@@ -55,23 +55,23 @@ class MemoryStore(Location):
         return len(self.read(name))
 
     def create(self, name: str, data: bytes) -> bool:
-        self._travel(name, fails=self.is_full)
+        self._simulate_transit(name, fails=self.is_full)
         is_new = name not in self._files
         if is_new:
             self._put(name, data)
-        self._travel(name)
+        self._simulate_transit(name)
         return is_new
 
     @contextmanager
     def writer(self, name: str) -> Iterator[io.BytesIO]:
         file = io.BytesIO()
         yield file
-        self._travel(name, fails=self.is_full)
+        self._simulate_transit(name, fails=self.is_full)
         self._put(name, file.getvalue())
-        self._travel(name)
+        self._simulate_transit(name)
 
     def list(self, folder: str = "") -> Listing:
-        self._travel(folder)
+        self._simulate_transit(folder)
         prefix = f"{folder}/" if folder else ""
         return [self._files[name][1] for name in sorted(self._files) if name.startswith(prefix)]
 
@@ -80,7 +80,7 @@ class MemoryStore(Location):
 
     def delete(self, names: Iterable[str]) -> None:
         for name in names:
-            self._travel(name)
+            self._simulate_transit(name)
             if self._files.pop(name, None) is not None:
                 for observer in self.observers:
                     observer(name, False)
@@ -89,12 +89,12 @@ class MemoryStore(Location):
         return other is self
 
     def _put(self, name: str, data: bytes) -> None:
-        check_name(name)
+        split_safe_name(name)
         self._files[name] = data, FileInfo(name, len(data))
         for observer in self.observers:
             observer(name, True)
 
-    def _travel(self, name: str, *, fails: bool = False) -> None:
+    def _simulate_transit(self, name: str, *, fails: bool = False) -> None:
         """Wait while a request or a response travels. Raises StoreUnavailableError if it is lost."""
         scheduler = self._scheduler
         if scheduler.is_atomic:

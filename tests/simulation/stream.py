@@ -18,11 +18,11 @@ from trilith.job.schema.train_section import TrainSection
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec
-from trilith.model.fids import fid
+from trilith.model.fids import make_fid
 from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models.registry import build_model
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard.buckets import bucket_of, even_shard_map
+from trilith.ps.shard.buckets import even_shard_map, fid_buckets
 from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.stream import EVENT_TIME, Span
 from trilith.ps.table import TableSpec
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.settings import StoreSection
     from trilith.ps.stream import Positions
     from trilith.worker.batch_loop import Passes
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
     from trilith.worker.stream.reader import StreamRequest
 
 TABLE = "embedding"
@@ -91,7 +91,7 @@ class Stream:
         self.compacted.update(names)
         self.unlist(names)
 
-    def is_read(self, positions: Positions, partitions: Iterable[str]) -> bool:
+    def is_fully_read(self, positions: Positions, partitions: Iterable[str]) -> bool:
         """Return whether the positions are at the end of these partitions."""
         return all(positions.get(name) == self._length(name) for name in partitions)
 
@@ -125,8 +125,8 @@ class Stream:
             yield number, self._paced(batches, request.is_over)
 
     def _paced(
-        self, batches: Iterator[Prepared], is_over: Callable[[], bool]
-    ) -> Iterator[Prepared]:
+        self, batches: Iterator[PreparedBatch], is_over: Callable[[], bool]
+    ) -> Iterator[PreparedBatch]:
         scheduler = self._scheduler
         for prepared in (part for whole in batches for part in self._split_at_limit(whole)):
             scheduler.sleep(self.pace_s * scheduler.timing.random())
@@ -137,10 +137,10 @@ class Stream:
                 return
             yield prepared
 
-    def _split_at_limit(self, whole: Prepared) -> Iterator[Prepared]:
+    def _split_at_limit(self, whole: PreparedBatch) -> Iterator[PreparedBatch]:
         """Alignment cuts batches anywhere, so the one that straddles the limit is split there."""
         records = whole.records
-        offsets = records.offsets_of(np.arange(records.end - records.begin))
+        offsets = records.offsets_at(np.arange(records.end - records.begin))
         before = 0 if self.limit is None else int((offsets < self.limit).sum())
         if before in (0, len(offsets)):
             yield whole
@@ -148,7 +148,7 @@ class Stream:
         row = 0
         for part in records.split_at(records.begin + before):
             rows = slice(row, row := row + len(part.places))
-            yield replace(whole, records=part, batch=whole.batch.part(rows, part.spans))
+            yield replace(whole, records=part, batch=whole.batch.slice(rows, part.spans))
 
 
 def plan_for(stream: Stream, setup: Setup, store: StoreSection) -> Plan:
@@ -195,10 +195,10 @@ def expected_counts(
         for offset in range(0 if partition.startswith(_COMPACTED) else end):
             if not any(first <= offset < last for first, last in ranges):
                 counts.update(_fids(partition, offset))
-    return of_shard(counts, shard, shards)
+    return counts_for_shard(counts, shard, shards)
 
 
-def of_shard(counts: Mapping[int, int], shard: int, shards: int) -> dict[int, int]:
+def counts_for_shard(counts: Mapping[int, int], shard: int, shards: int) -> dict[int, int]:
     """Return the counts of the fids that a shard owns."""
     return {fid: count for fid, count in counts.items() if _owner(fid, shards) == shard}
 
@@ -211,12 +211,12 @@ def counts_in(shard: Shard) -> dict[int, int]:
 
 @cache
 def _fids(partition: str, offset: int) -> tuple[int, int]:
-    return fid(_RECORD, f"{partition}-{offset}"), fid(_GROUP, f"g{offset % _GROUPS}")
+    return make_fid(_RECORD, f"{partition}-{offset}"), make_fid(_GROUP, f"g{offset % _GROUPS}")
 
 
 @cache
 def _owner(key: int, shards: int) -> int:
-    return int(even_shard_map(shards)[bucket_of(np.array([key], dtype=np.uint64))[0]])
+    return int(even_shard_map(shards)[fid_buckets(np.array([key], dtype=np.uint64))[0]])
 
 
 @cache

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from tests.simulation.planted import planted
+from tests.simulation.planted import planted_bug
 from tests.simulation.run import run
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def _prepare() -> None:
 
 def _run(bug: str | None, seed: int) -> _Result:
     began_s = time.process_time()
-    with nullcontext() if bug is None else planted(bug):
+    with nullcontext() if bug is None else planted_bug(bug):
         outcome = run(seed)
     message = None if outcome.violation is None else str(outcome.violation)
     return seed, message, outcome.counts, time.process_time() - began_s

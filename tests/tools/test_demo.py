@@ -12,13 +12,13 @@ import pyarrow as pa
 import pytest
 from typer.testing import CliRunner
 
-from tests.browser import LEAST_INK, Look, browser, ink, opened, photograph
+from tests.browser import LEAST_INK, Look, browser, chart_coverage, open_page, take_screenshot
 from tests.e2e.slates import check_self_contained
 from trilith.base.clock import ManualClock
 from trilith.cli.app import app
 from trilith.demo.comparison import Comparison
-from trilith.demo.earnings import Frozen, earnings
-from trilith.demo.findings import exactly_once
+from trilith.demo.earnings import FrozenCopy, earnings
+from trilith.demo.findings import exactly_once_tile
 from trilith.demo.page import demo_page
 from trilith.demo.run import DemoResult
 from trilith.demo.site import ClickModel, Visit
@@ -65,7 +65,7 @@ KEYS = {
 SHOWN = ("rows_expired", "user_rows_admitted", "records_replayed", "outage_requests", "examples")
 
 
-def demo_that_learned(folder: Path) -> tuple[Path, dict[str, Any]]:
+def run_trained_demo(folder: Path) -> tuple[Path, dict[str, Any]]:
     """Where a demo has reported, and its figures. On a busy machine it takes longer to learn anything."""
     for seconds in (7, 20, 60):
         out = folder / str(seconds)
@@ -90,7 +90,7 @@ def demo_that_learned(folder: Path) -> tuple[Path, dict[str, Any]]:
 @pytest.fixture(scope="module")
 def demo(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
     """Its folder and its figures."""
-    return demo_that_learned(tmp_path_factory.mktemp("demo"))
+    return run_trained_demo(tmp_path_factory.mktemp("demo"))
 
 
 @pytest.mark.system
@@ -128,7 +128,7 @@ def test_the_demo_filters_expires_syncs_and_survives_a_killed_shard(demo) -> Non
 )
 def test_any_difference_from_the_log_fails_the_check(applied, miscounted, good) -> None:
     summary = {"examples_logged": 9, "examples_applied": applied, "views_miscounted": miscounted}
-    assert exactly_once(summary).good is good
+    assert exactly_once_tile(summary).good is good
 
 
 @pytest.mark.system
@@ -150,14 +150,14 @@ def test_the_demo_fails_if_the_shard_loses_an_update(tmp_path, monkeypatch) -> N
 def test_demo_report_draws_all_charts(
     demo: tuple[Path, dict[str, Any]], browser: Browser, look: Look
 ) -> None:
-    with opened(browser, (demo[0] / "report.html").as_uri(), look) as page:
-        photograph(page, f"report-{look}")
-        drawn = ink(page)
+    with open_page(browser, (demo[0] / "report.html").as_uri(), look) as page:
+        take_screenshot(page, f"report-{look}")
+        drawn = chart_coverage(page)
         assert len(drawn) == page.locator("[data-chart]").count() >= 8
         assert min(drawn) > LEAST_INK
 
 
-def learned(n: int, rng: np.random.Generator, at: int) -> tuple[MicroBatch, Batch, F32]:
+def examples_with_truth(n: int, rng: np.random.Generator, at: int) -> tuple[MicroBatch, Batch, F32]:
     """Examples, and the true probability of each."""
     users, items = rng.integers(0, 50, (2, n))
     times = np.full(n, 1_700_000_000_000_000)
@@ -183,7 +183,7 @@ def test_all_rankings_are_scored_on_the_same_visits() -> None:
     truth = TASTE.probability(np.array([3]), items, np.array([0]))
     visits = [Visit(at_s, 0, 3, items, np.array([1, 0])) for at_s in (1.0, 2.0)]
     highest_id_first: Any = SimpleNamespace(predict=lambda columns: columns["item"])
-    found = earnings(visits, TASTE, Frozen(highest_id_first, 1.5))
+    found = earnings(visits, TASTE, FrozenCopy(highest_id_first, 1.5))
     assert found is not None
     for name, (first, second) in {
         "live": truth[[1, 0]],
@@ -191,16 +191,16 @@ def test_all_rankings_are_scored_on_the_same_visits() -> None:
         "random": np.full(2, truth.mean()),
         "oracle": np.sort(truth)[[-1, -2]],
     }.items():
-        assert found.since_freeze(name) == pytest.approx(first + second / 2**0.5)
+        assert found.clicks_since_freeze(name) == pytest.approx(first + second / 2**0.5)
     assert found.clicks["frozen"][0] == found.clicks["live"][0]
-    assert earnings(visits, TASTE, Frozen(highest_id_first, 2.5)) is None
+    assert earnings(visits, TASTE, FrozenCopy(highest_id_first, 2.5)) is None
 
 
 def test_last_quarter_covers_the_most_recent_examples() -> None:
     clock, rng = ManualClock(), np.random.default_rng(5)
     comparison = Comparison(clock, TASTE)
     for second in range(8):
-        records, batch, truth = learned(1_000, rng, second * 1_000)
+        records, batch, truth = examples_with_truth(1_000, rng, second * 1_000)
         # A model that knows nothing at first, and everything from the middle on.
         comparison.observe(
             records, batch, truth if second >= 4 else np.full(1_000, 0.5, np.float32)
@@ -208,10 +208,10 @@ def test_last_quarter_covers_the_most_recent_examples() -> None:
         clock.advance_s(1.0)
     assert [second.at_s for second in comparison.seconds] == [1, 2, 3, 4, 5, 6, 7, 8]
     quarter = comparison.last_quarter()
-    assert quarter.examples == 2_000
+    assert quarter.example_count == 2_000
     assert quarter.model.totals() == quarter.oracle.totals()
     totals = comparison.totals()
-    assert totals.examples == 8_000
+    assert totals.example_count == 8_000
     model, oracle = totals.model.totals().auc, totals.oracle.totals().auc
     assert model is not None
     assert oracle is not None

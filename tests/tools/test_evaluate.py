@@ -20,8 +20,8 @@ from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.records import AFTER_ALL
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.log.writer import LogWriter
-from trilith.serving.exploration.policies import EpsilonGreedy, Explore, choose
-from trilith.tools.evaluation.estimates import LoggedChoices, estimate
+from trilith.serving.exploration.policies import EpsilonGreedy, Explore, sample_slate
+from trilith.tools.evaluation.estimates import LoggedChoices, estimate_reward
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,7 +38,7 @@ def test_confidence_intervals_cover_the_true_value() -> None:
     held = dict.fromkeys(KINDS, 0)
     for _ in range(logs):
         chosen = rng.choice(5, n, p=logging)
-        found = estimate(
+        found = estimate_reward(
             LoggedChoices(
                 np.arange(n),
                 (rng.uniform(size=n) < rewards[chosen]).astype(np.float64),
@@ -79,7 +79,7 @@ def test_slate_estimate_is_unbiased_when_rewards_depend_on_higher_positions() ->
             np.tile(logits[list(slate)], 2),
             np.tile(logits[best], 2),
         )
-        found = estimate(choices)
+        found = estimate_reward(choices)
         for kind in expected:
             expected[kind] += float(np.prod(propensities)) * getattr(found, kind).value
     assert expected == pytest.approx(dict.fromkeys(expected, first[0] + second[0, 1]))
@@ -105,7 +105,7 @@ def write_log(file: Path, requests: int) -> tuple[float, float]:
             ]
         )
         for request in range(requests):
-            slate = choose(Explore(EpsilonGreedy(0.5), 2), logits, np.zeros(5), str(request))
+            slate = sample_slate(Explore(EpsilonGreedy(0.5), 2), logits, np.zeros(5), str(request))
             for place in (1, 0):
                 item = slate.candidates[place]
                 clicked = int(rng.uniform() < rates[item])
@@ -139,7 +139,7 @@ def test_evaluation_reports_the_cost_of_exploration(tmp_path: Path) -> None:
     assert "weights average 0.8" in uniform["warnings"][0]
 
 
-def evaluated(file, shares=(0.6, 0.3, 0.1), size=6_000, **changes):
+def evaluate_policy(file, shares=(0.6, 0.3, 0.1), size=6_000, **changes):
     """Evaluate the policy that picks each visitor's segment as its action, which earns 0.5."""
     random = np.random.default_rng(0)
     segment, action = random.integers(0, 3, size), random.choice(3, size, p=shares)
@@ -164,14 +164,14 @@ def evaluated(file, shares=(0.6, 0.3, 0.1), size=6_000, **changes):
     ],
 )
 def test_a_log_that_cannot_support_its_estimate_gets_a_warning(tmp_path, keys, warning):
-    result = evaluated(tmp_path / "log.csv", **keys)
+    result = evaluate_policy(tmp_path / "log.csv", **keys)
     assert warning in json.loads(result.stdout)["warnings"][0]
     assert warning in result.stderr
 
 
 @pytest.mark.parametrize("shares", [(0.6, 0.3, 0.1), (0.96, 0.02, 0.02), (1 / 3,) * 3])
 def test_a_valid_log_with_rounded_propensities_gets_no_warning(tmp_path, shares):
-    result = evaluated(
+    result = evaluate_policy(
         tmp_path / "a.csv", shares, propensity=lambda log: log["propensity"].round(2)
     )
     _, low, high = json.loads(result.stdout)["snips"]
@@ -180,7 +180,7 @@ def test_a_valid_log_with_rounded_propensities_gets_no_warning(tmp_path, shares)
 
 @pytest.mark.parametrize("name", ["new", "propensity"])
 def test_a_column_without_probabilities_is_rejected(tmp_path, name):
-    result = evaluated(tmp_path / "log.csv", **{name: lambda log: log["segment"]})
+    result = evaluate_policy(tmp_path / "log.csv", **{name: lambda log: log["segment"]})
     assert result.exit_code != 0
     assert f"column {name} is outside [0, 1]" in " ".join(result.output.split())
 

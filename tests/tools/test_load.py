@@ -15,11 +15,11 @@ from tests.e2e.serving import serving
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cli.app import app
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import NoReplicaError
 from trilith.tools.load.open_loop import OK, UNSENT, LoadSettings, OpenLoop, Recording, due_times
-from trilith.tools.load.ramp import best, ramp
+from trilith.tools.load.ramp import best_passing_step, find_max_rate
 from trilith.tools.load.request_log import read_requests
 from trilith.tools.load.summary import summarize
 from trilith.tools.load.synthetic import SyntheticRequests
@@ -63,7 +63,7 @@ def test_requests_not_sent_in_time_count_as_failed() -> None:
 
     loop = OpenLoop(ask, np.zeros(3), callers=1, deadline_s=-1.0, clock=SystemClock())
     found = summarize(loop.run(threading.Event()))
-    assert (found.failed, found.responded) == ({UNSENT: 3}, 0)
+    assert (found.failed, found.success_count) == ({UNSENT: 3}, 0)
 
 
 @pytest.mark.parametrize("arrivals", ["poisson", "even"])
@@ -86,14 +86,14 @@ def test_ramp_converges_to_the_highest_sustainable_rate() -> None:
         return recording
 
     for first_per_s in (3.0, 5_000.0):
-        found = best(ramp(measure, first_per_s, 0.99, threading.Event()))
+        found = best_passing_step(find_max_rate(measure, first_per_s, 0.99, threading.Event()))
         assert found is not None
         assert 730.0 / 1.05 <= found.rate_per_s <= 730.0
 
 
 def test_synthetic_requests_have_every_feature_once() -> None:
     for shared in (0.0, 0.5, 1.0):
-        made = next(SyntheticRequests(7, shared, 10).requests(FIELDS, np.random.default_rng(1)))
+        made = next(SyntheticRequests(7, shared, 10).generate(FIELDS, np.random.default_rng(1)))
         columns = [*made.packed.context, *made.packed.candidates]
         assert sorted(column.name for column in columns) == sorted(field.name for field in FIELDS)
         assert {len(column.lengths) or len(column.ints.values) or len(column.numbers.values) for column in made.packed.candidates} == {7}  # fmt: skip
@@ -121,7 +121,7 @@ def test_log_gives_the_same_requests_in_any_format(tmp_path: Path) -> None:
 
 @pytest.fixture(scope="module")
 def target() -> Iterator[str]:
-    plan = resolve(parse_job(job_text(features=FEATURES, model={"kind": "fm", "dim": 4})))
+    plan = resolve_plan(parse_job(job_text(features=FEATURES, model={"kind": "fm", "dim": 4})))
     with serving(plan) as run:
         yield run.addresses[0]
 

@@ -7,10 +7,17 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.browser import LEAST_INK, browser, ink, opened
+from tests.browser import LEAST_INK, browser, chart_coverage, open_page
 from tests.e2e.slates import check_self_contained, spec
-from trilith.tools.report.charts import Band, Level, LineChart, Series, latency_chart, line_chart
-from trilith.tools.report.intervals import axis
+from trilith.tools.report.charts import (
+    LineChart,
+    ReferenceLine,
+    Series,
+    ShadedBand,
+    latency_chart,
+    line_chart,
+)
+from trilith.tools.report.intervals import build_axis
 from trilith.tools.report.page import DataTable, Page, Plot, Tile, render_page
 from trilith.worker.metrics.verdict import Verdict
 
@@ -28,8 +35,8 @@ LINES = LineChart(
     "share",
     (Series("a", [0, 1, 2, 3], [0.1, None, 0.3, 0.2], 0), Series("b", [0, 3], [0.2, 0.2], 1)),
     "{:.2f}",
-    bands=(Band(1, 2, "here"),),
-    levels=(Level(0.5, "bar"),),
+    bands=(ShadedBand(1, 2, "here"),),
+    levels=(ReferenceLine(0.5, "bar"),),
 )
 BARS = latency_chart(np.repeat([*range(47), 48.0], [3, 5] * 24), (("p50", 1.2), ("p99", 1.9)))
 
@@ -69,9 +76,9 @@ def test_charts_are_drawn_with_gaps_bands_levels_and_marks(
 ) -> None:
     file = tmp_path / "report.html"
     file.write_text(render_page(page()), encoding="utf-8")
-    with opened(browser, file.as_uri()) as seen:
-        assert len(ink(seen)) == 2
-        assert min(ink(seen)) > LEAST_INK
+    with open_page(browser, file.as_uri()) as seen:
+        assert len(chart_coverage(seen)) == 2
+        assert min(chart_coverage(seen)) > LEAST_INK
         seen.locator(".u-over").first.hover(position={"x": 2, "y": 20})
         seen.locator(".tip", has_text="b 0.20").wait_for()
 
@@ -87,16 +94,16 @@ def test_empty_charts_show_a_notice() -> None:
     [(0, 1), (0, 19_398_444), (0.7412, 0.7923), (5, 5), (0, 0), (-3, 8), (1e-6, 2e-6)],
 )
 def test_axes_cover_their_values_in_round_steps(low: float, high: float) -> None:
-    found = axis(low, high, 0.0, 100.0)
+    found = build_axis(low, high, 0.0, 100.0)
     assert found.low <= low <= high <= found.high
     assert 2 <= len(found.ticks) <= 12
-    labels = [found.label(tick) for tick in found.ticks]
+    labels = [found.format_tick(tick) for tick in found.ticks]
     assert len(set(labels)) == len(labels)
-    assert all(-1e-6 <= found.place(tick) <= 100.0 + 1e-6 for tick in found.ticks)
+    assert all(-1e-6 <= found.to_pixel(tick) <= 100.0 + 1e-6 for tick in found.ticks)
 
 
 def test_large_numbers_are_in_thousands_and_millions() -> None:
-    millions = axis(0, 20e6, 0, 1)
-    assert millions.label(millions.ticks[-1]) == "20 M"
-    thousands = axis(0, 40_000, 0, 1)
-    assert thousands.label(thousands.ticks[1]) == "10 k"
+    millions = build_axis(0, 20e6, 0, 1)
+    assert millions.format_tick(millions.ticks[-1]) == "20 M"
+    thousands = build_axis(0, 40_000, 0, 1)
+    assert thousands.format_tick(thousands.ticks[1]) == "10 k"

@@ -11,14 +11,14 @@ import pyarrow as pa
 import pytest
 
 from tests.cluster.recipes import rows, run
-from tests.e2e.shop import FIRST_S, ITEM, USER, query, records, shop_job, stored, train
+from tests.e2e.shop import FIRST_S, ITEM, USER, open_job_store, query, records, shop_job, train
 from tests.e2e.test_recommend import SERVE, catch_up
 from tests.seeds import seed_of
 from trilith.base.clock import SystemClock
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.job.planner import configure
 from trilith.job.schema.job_file import load_job
-from trilith.model.columns.packed import unpacked
+from trilith.model.columns.packed import unpack_columns
 from trilith.serving.config import RecommendSettings
 from trilith.serving.recommend.messages import recommend_request
 from trilith.serving.recommend.recommender import Recommender
@@ -50,7 +50,7 @@ def job(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def predictor(job):
-    return stored(job).predictor(SystemClock())
+    return open_job_store(job).predictor(SystemClock())
 
 
 def predicted(predictor, *items):
@@ -59,7 +59,7 @@ def predicted(predictor, *items):
     return predictor.predict(requested).probabilities.tolist()
 
 
-def scored(job, folder, lines, *options):
+def run_score(job, folder, lines, *options):
     (folder / "new.csv").write_text("\n".join(lines), encoding="utf-8")
     result = run("score", job, folder / "new.csv", "--out", folder / "out.csv", *options)
     return result, rows(folder / "out.csv") if result.exit_code == 0 else []
@@ -80,7 +80,7 @@ def test_slate_is_grouped_even_if_its_records_are_far_apart(
     places = [(n, at) for n in range(DEFAULT_CHUNK_ROWS // 3) for at in range(n % 8 + 1)]
     rng.shuffle(places)
     lines = [f"s{n},{FIRST_S},1,{kinds[n % 8][at]},3" for n, at in places]
-    _, found = scored(job, tmp_path, [HEADER, *lines], "--keep", "slate")
+    _, found = run_score(job, tmp_path, [HEADER, *lines], "--keep", "slate")
     assert [(row["record"], row["slate"]) for row in found] == [
         (str(record), f"s{n}") for record, (n, _) in enumerate(places)
     ]
@@ -102,7 +102,7 @@ def test_slate_is_scored_from_its_valid_records_at_the_earliest_time(
         f",{FIRST_S},1,i5,3",
         "7,45244.93,1,i6,3",
     ]
-    result, found = scored(job, tmp_path, [HEADER, *lines], "--keep", "item", "--json")
+    result, found = run_score(job, tmp_path, [HEADER, *lines], "--keep", "item", "--json")
     first, last = predicted(predictor, "i1", "i4")
     two, three, five = (predicted(predictor, item)[0] for item in ("i2", "i3", "i5"))
     np.testing.assert_allclose(
@@ -115,7 +115,7 @@ def test_slate_is_scored_from_its_valid_records_at_the_earliest_time(
 
 
 def test_a_file_without_the_slate_column_gets_a_warning(job, predictor, tmp_path) -> None:
-    result, found = scored(
+    result, found = run_score(
         job, tmp_path, ["ts,user,item,age", f"{FIRST_S},1,i1,3", f"{FIRST_S},1,i2,3"]
     )
     assert "has no column slate, so each record is scored as a slate of one" in result.stderr
@@ -130,7 +130,7 @@ def test_a_slate_is_never_split_into_requests(job, predictor, tmp_path, limit) -
     )
     try:
         lines = [f"7,{FIRST_S},1,i{item},3" for item in range(300)]
-        result, _ = scored(job, tmp_path, [HEADER, *lines], "--target", server.target)
+        result, _ = run_score(job, tmp_path, [HEADER, *lines], "--target", server.target)
     finally:
         server.stop()
     assert result.exit_code != 0
@@ -150,7 +150,7 @@ def test_recommended_items_are_scored_as_the_slate_that_they_form(predictor) -> 
     assert len(expected) == 5
     assert expected == sorted(expected, reverse=True)
     np.testing.assert_allclose(best.prediction.probabilities, expected, atol=1e-6)
-    logged = unpacked(pa.record_batch(best.prediction.known.columns()))
+    logged = unpack_columns(pa.record_batch(best.prediction.known.columns()))
     assert logged["view count size"].to_pylist() == [5] * 5
 
 

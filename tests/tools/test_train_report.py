@@ -17,7 +17,7 @@ from tests.cluster.run_progress import progress_at
 from tests.e2e.jobs import write_job
 from tests.e2e.slates import check_self_contained, spec
 from trilith.cli.app import app
-from trilith.tools.report.run import RunHistory, course
+from trilith.tools.report.run import RunHistory, windows_to_points
 from trilith.worker.metrics.summary import WindowSummary, summarize
 
 if TYPE_CHECKING:
@@ -183,7 +183,7 @@ def test_learning_curve_points_have_enough_examples() -> None:
         )
         for at, n in enumerate(sizes)
     ]
-    points = course(windows)
+    points = windows_to_points(windows)
     assert 60 <= len(points) <= 120
     assert min(point.metrics.examples for point in points) >= sizes.sum() / 120
     assert [point.at_s for point in points] == sorted(point.at_s for point in points)
@@ -193,7 +193,7 @@ def test_history_of_a_long_run_stays_bounded_and_evenly_spaced() -> None:
     history = RunHistory()
     for second in range(100_000):
         history.record(progress_at(float(second)))
-    times = [look.elapsed_s for look in history.looks]
+    times = [look.elapsed_s for look in history.samples]
     assert 300 <= len(times) <= 600
     assert len({after - before for before, after in pairwise(times)}) == 1
     assert times[0] == 0

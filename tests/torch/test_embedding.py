@@ -58,7 +58,7 @@ class Pair:
         assert not torch.equal(first, self.plain.weight)
 
 
-def ordinary(loss, module, optimizer):
+def plain_step(loss, module, optimizer):
     optimizer.zero_grad()
     loss().backward()
     optimizer.step()
@@ -67,7 +67,7 @@ def ordinary(loss, module, optimizer):
 def train(module, *batches, optimizer=None):
     optimizer = optimizer or SGD(module.parameters())
     for ids in batches:
-        ordinary(lambda ids=ids: module(ids).sum(), module, optimizer)
+        plain_step(lambda ids=ids: module(ids).sum(), module, optimizer)
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def train(module, *batches, optimizer=None):
     ],
 )
 def test_each_step_matches_a_sparse_embedding(make):
-    Pair(make).check(ordinary, steps=30)
+    Pair(make).check(plain_step, steps=30)
 
 
 @pytest.mark.parametrize(
@@ -96,17 +96,17 @@ def test_each_step_matches_a_sparse_embedding(make):
 )
 def test_lazy_optimizers_match_pytorch_if_every_id_is_in_every_batch(make):
     """PyTorch's momentum and dense Adam also move the embeddings that are absent from a batch."""
-    Pair(make, sparse=False).check(ordinary, rows=lambda: torch.randperm(N))
+    Pair(make, sparse=False).check(plain_step, rows=lambda: torch.randperm(N))
 
 
-def accumulating(loss, module, optimizer):
+def accumulating_step(loss, module, optimizer):
     optimizer.zero_grad()
     for _ in range(3):
         (loss() + loss()).backward()
     optimizer.step()
 
 
-def discarding(loss, module, optimizer):
+def discarding_step(loss, module, optimizer):
     for clear in (optimizer.zero_grad, module.zero_grad, partial(optimizer.zero_grad, False)):
         loss().backward()
         clear()
@@ -118,7 +118,7 @@ def discarding(loss, module, optimizer):
     optimizer.step()
 
 
-def clipping(loss, module, optimizer):
+def clipping_step(loss, module, optimizer):
     optimizer.zero_grad()
     for _ in range(2):
         loss().backward()
@@ -126,19 +126,21 @@ def clipping(loss, module, optimizer):
     optimizer.step()
 
 
-def with_closure(loss, module, optimizer):
+def closure_step(loss, module, optimizer):
     optimizer.zero_grad()
     optimizer.step(lambda: loss().backward())
     optimizer.step(closure=lambda: (optimizer.zero_grad(), loss().backward()))
 
 
-def recomputing(loss, module, optimizer):
-    ordinary(lambda: checkpoint(loss, use_reentrant=False), module, optimizer)
+def recomputing_step(loss, module, optimizer):
+    plain_step(lambda: checkpoint(loss, use_reentrant=False), module, optimizer)
 
 
-@pytest.mark.parametrize("step", [accumulating, discarding, clipping, with_closure, recomputing])
+@pytest.mark.parametrize(
+    "step", [accumulating_step, discarding_step, clipping_step, closure_step, recomputing_step]
+)
 def test_training_loops_match_pytorch(step):
-    Pair(partial(optim.Adagrad, lr=0.1), sparse=step is not clipping).check(step)
+    Pair(partial(optim.Adagrad, lr=0.1), sparse=step is not clipping_step).check(step)
 
 
 @pytest.mark.parametrize("fused", [False, True])
@@ -162,7 +164,7 @@ def test_a_scheduler_applies_even_if_it_starts_at_zero():
         optimizer: optim.lr_scheduler.LambdaLR(optimizer, lambda t: t / 3)
         for *_, optimizer in pair.sides
     }
-    pair.check(lambda *step: (ordinary(*step), schedulers[step[2]].step()))
+    pair.check(lambda *step: (plain_step(*step), schedulers[step[2]].step()))
 
 
 def test_a_named_optimizer_and_a_fixed_rate_override_the_pytorch_optimizer():
@@ -176,11 +178,11 @@ def test_a_named_optimizer_and_a_fixed_rate_override_the_pytorch_optimizer():
 
 def test_switching_optimizers_keeps_the_weights_and_resets_the_state():
     pair = Pair(partial(optim.Adagrad, lr=0.1))
-    pair.check(ordinary)
+    pair.check(plain_step)
     pair.sides = [
         (f, module, optim.SparseAdam(module.parameters(), 0.1)) for f, module, _ in pair.sides
     ]
-    pair.check(ordinary)
+    pair.check(plain_step)
 
 
 @pytest.mark.parametrize(
@@ -201,7 +203,7 @@ def test_switching_optimizers_keeps_the_weights_and_resets_the_state():
 def test_every_id_gets_its_own_embedding(ids):
     module = Embedding(1, init_std=0, lr=1.0)
     values = torch.arange(1.0, len(ids) + 1)[:, None]
-    ordinary(lambda: -(module(ids) * values).sum(), module, SGD(module.parameters()))
+    plain_step(lambda: -(module(ids) * values).sum(), module, SGD(module.parameters()))
     found, weights = module.export()
     assert found.tolist() == (ids if isinstance(ids, list) else ids.tolist())
     assert torch.equal(weights, values)

@@ -41,7 +41,7 @@ def test_pull_matches_the_table_and_locates_the_rows(width, n):
     keys = random_keys(n)
     table = table_of(keys, width)
     wanted = np.concatenate([keys, random_keys(n, 1), keys[:5]])
-    weights, hints = hinted.pull(table, wanted)
+    weights, hints = hinted.pull_with_hints(table, wanted)
     np.testing.assert_array_equal(weights, table.pull(wanted))
     found = hints >= 0
     np.testing.assert_array_equal(found, table.contains(wanted))
@@ -57,7 +57,7 @@ def test_sums_match_a_dict_reference(width, n, distinct):
     places = {}
     for i, key in enumerate(keys.tolist()):
         places.setdefault(key, []).append(i)
-    total = hinted.summed(
+    total = hinted.sum_gradients(
         [(keys[part], part, grads[part]) for part in np.array_split(np.arange(n), 3)]
     )
     assert total.keys.tolist() == list(places)
@@ -72,7 +72,7 @@ def test_push_matches_the_table_even_with_stale_hints(width, since):
     # A free row holds the number of the next free row in place of its key, so these keys can match it.
     keys = np.arange(300, dtype=np.uint64)
     table = table_of(keys[:200], width)
-    _, hints = hinted.pull(table, keys)
+    _, hints = hinted.pull_with_hints(table, keys)
     if since == "expired":
         table.advance_clock(30)
     elif since in ("freed", "reused"):
@@ -85,7 +85,9 @@ def test_push_matches_the_table_even_with_stale_hints(width, since):
     elif since == "replaced":
         table = table_of(keys[50:60], width)
     reference, step = copy.deepcopy(table), gradients(keys, width)
-    created = hinted.push(table, hinted.Total(keys, hints, step.grads, step.counts))
+    created = hinted.push_with_hints(
+        table, hinted.GradientTotal(keys, hints, step.grads, step.counts)
+    )
     assert created == reference.push(step, now_s=reference.clock_s)[0]
     for export in (type(table).export, type(table).seal):
         ours, theirs = export(table), export(reference)

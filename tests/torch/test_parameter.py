@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch")
 from torch import nn, optim  # noqa: E402
 from torch.optim import swa_utils  # noqa: E402
 
-from tests.torch.test_embedding import IDS, SGD, Pair, ordinary, train  # noqa: E402
+from tests.torch.test_embedding import IDS, SGD, Pair, plain_step, train  # noqa: E402
 from trilith.base.errors import SpecError  # noqa: E402
 from trilith.torch import Embedding, gradients  # noqa: E402
 
@@ -37,7 +37,7 @@ def test_gradient_clipping_matches_pytorch(clip, place):
             self.zero_grad()
 
     pair = Pair(partial(Clipping, lr=0.1) if place == "subclass" else SGD, sparse=False)
-    pair.check(ordinary, steps=1)
+    pair.check(plain_step, steps=1)
     for _, module, optimizer in pair.sides:
         (p,) = module.parameters()
 
@@ -48,7 +48,7 @@ def test_gradient_clipping_matches_pytorch(clip, place):
             optimizer.register_step_pre_hook(hook)
         elif place == "parameter hook":
             p.register_post_accumulate_grad_hook(hook)
-    pair.check(ordinary)
+    pair.check(plain_step)
 
 
 def test_a_tensor_hook_sees_each_backward_pass():
@@ -74,8 +74,8 @@ def test_accumulated_ids_count_for_admission_and_zeroed_ones_do_not():
 )
 def test_weight_decay_matches_pytorch_also_for_ids_outside_the_batch(make):
     pair = Pair(partial(make, lr=0.1, weight_decay=0.3), sparse=False)
-    pair.check(ordinary, steps=1, rows=lambda: torch.arange(len(IDS)))
-    pair.check(ordinary)
+    pair.check(plain_step, steps=1, rows=lambda: torch.arange(len(IDS)))
+    pair.check(plain_step)
 
 
 def test_a_gradient_of_all_ids_is_aligned_with_the_parameter():
@@ -83,7 +83,7 @@ def test_a_gradient_of_all_ids_is_aligned_with_the_parameter():
     pair.ours.assign(IDS, pair.plain.weight)
     for p in (pair.ours.handle, pair.plain.weight):
         p.register_hook(lambda grad, p=p: grad + 0.3 * p.data)
-    pair.check(ordinary, rows=lambda: torch.randperm(len(IDS)))
+    pair.check(plain_step, rows=lambda: torch.randperm(len(IDS)))
 
 
 def test_weight_decay_warns_if_it_is_slow_or_ignored(monkeypatch):
@@ -106,16 +106,16 @@ def test_weight_averages_match_pytorch_while_the_table_grows(average):
     means = {
         module: swa_utils.AveragedModel(module, multi_avg_fn=average) for _, module, _ in pair.sides
     }
-    pair.check(lambda *step: (ordinary(*step), means[step[1]].update_parameters(step[1])))
+    pair.check(lambda *step: (plain_step(*step), means[step[1]].update_parameters(step[1])))
     torch.testing.assert_close(means[pair.ours](IDS), means[pair.plain].module.weight)
 
 
 def test_copying_weights_keeps_the_optimizer_state():
     def step(loss, module, optimizer):
         (p,) = module.parameters()
-        ordinary(loss, module, optimizer)
+        plain_step(loss, module, optimizer)
         before = copy.deepcopy(p)
-        ordinary(loss, module, optimizer)
+        plain_step(loss, module, optimizer)
         p.data.copy_(before.data)
 
     Pair(partial(optim.Adagrad, lr=0.1), sparse=False).check(step)
@@ -188,4 +188,4 @@ def test_missing_private_api_is_reported_by_name(monkeypatch):
 
     monkeypatch.delattr(torch._C, "DisableTorchFunctionSubclass")
     with pytest.raises(ImportError, match="DisableTorchFunctionSubclass"):
-        torch_private.check()
+        torch_private.check_private_apis()

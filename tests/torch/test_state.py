@@ -32,7 +32,7 @@ class Model(torch.nn.Module):
             optimizer.step()
 
 
-def through_file(state):
+def save_and_load(state):
     file = io.BytesIO()
     torch.save(state, file)
     return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
@@ -55,7 +55,7 @@ def test_training_resumes_bit_identically(name, assign):
         model.users.lr = 0.02
     model.run(optimizer, range(4, 8))
     resumed.run(torch.optim.SGD(resumed.parameters()), range(50, 53))
-    saved = through_file({"model": model.state_dict(), "optimizer": optimizer.state_dict()})
+    saved = save_and_load({"model": model.state_dict(), "optimizer": optimizer.state_dict()})
     resumed.load_state_dict(saved["model"], assign=assign)
     resumed_optimizer = torch.optim.Adam(resumed.parameters())
     resumed_optimizer.load_state_dict(saved["optimizer"])
@@ -83,7 +83,7 @@ def test_a_copy_is_independent_and_trains_identically(copied):
 
 def test_an_empty_embedding_loads_with_its_initial_values():
     saved, module = Embedding(3, init_std=1), Embedding(3)
-    module.load_state_dict(through_file(saved.state_dict()))
+    module.load_state_dict(save_and_load(saved.state_dict()))
     assert torch.equal(module([1, 2]), saved([1, 2]))
 
 

@@ -18,7 +18,7 @@ from trilith.worker.heartbeat_thread import WorkerIdentity
 from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.loop import WorkerLoop
 from trilith.worker.metrics.progressive import MetricsSpec
-from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader, StreamRequest
 from trilith.worker.stream.skip_ranges import drop_skipped
 
@@ -75,7 +75,7 @@ class Command:
 
     def state(self) -> WorkerState | None:
         """What is known of the stream over all; None before anything is."""
-        return self.members.merged()
+        return self.members.merged_state()
 
     def assign(
         self,
@@ -126,7 +126,7 @@ class Command:
         return None if assignment is None else assignment.generation
 
 
-def opened(
+def make_open_stream(
     source: Source,
     examples: ExampleSpec,
     batch_size: int,
@@ -150,7 +150,7 @@ def opened(
             names = [name_in_pass(partition, number) for partition in request.partitions]
             stream = reader.read(names, request.states, only_uneven=request.only_uneven)
             left = drop_skipped(stream, skips_in_pass(request.skips, number))
-            yield number, prepare(left, examples, SystemClock(), unique=unique)
+            yield number, prepare_batches(left, examples, SystemClock(), unique=unique)
 
     return open_stream
 
@@ -185,7 +185,7 @@ def worker(
 
 
 @contextmanager
-def working(command: Command, *loops: WorkerLoop) -> Iterator[None]:
+def running_workers(command: Command, *loops: WorkerLoop) -> Iterator[None]:
     """Loops at work in threads of their own, which end well."""
     stop = threading.Event()
     errors: list[BaseException] = []

@@ -19,7 +19,7 @@ from trilith.base.errors import ShardUnavailableError
 from trilith.ingest.stream.events import EventChunk
 from trilith.job import parse_job
 from trilith.job.opening.stream import open_stream
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.features.statistics import Statistics
 from trilith.ps.shard.shard import Shard
 from trilith.worker.metrics.progressive import MetricsSpec
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.shard.handle import ShardHandle
     from trilith.worker.batch_loop import Passes
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
     # How a stream says what was shown at once: by a list in a record, by a column, or not at all.
     Paging = Literal["explode", "impression", "none"]
@@ -150,7 +150,7 @@ class Stream:
             job["explode"] = {"columns": {name: name for name in ("item", RATING, *names)}}
         if self.paging == "impression":
             job["train"]["metrics"] = {"impression": "page"}
-        return resolve(parse_job(job_text(**{**job, **self.changes})), source=self.source)
+        return resolve_plan(parse_job(job_text(**{**job, **self.changes})), source=self.source)
 
     def examples(self, plan: Plan) -> list[Example]:
         """In the order of the stream."""
@@ -169,7 +169,7 @@ class Stream:
                         record.get("page", place) if "page" in record else place,
                         {"user": record["user"], "item": item},
                         tuple(exploded[name][at] for name in names),
-                        (exploded[RATING][at],) if spec.features.counted_numbers else (),
+                        (exploded[RATING][at],) if spec.features.averaged_columns else (),
                     )
                 )
         return found
@@ -181,7 +181,7 @@ class Watched(Statistics):
     def fill(self, examples: Any, *args: Any) -> Any:
         found = super().fill(examples, *args)
         # They stay NaN if nothing is learned from this batch.
-        inputs = self.within(examples.dense).copy()
+        inputs = self.inputs_view(examples.dense).copy()
         self.__dict__.setdefault("seen", []).append(inputs)
         return found
 
@@ -200,7 +200,7 @@ def learn(
     *,
     generation: int = 1,
     partitions: Sequence[str] | None = None,
-    change: Callable[[Prepared], Prepared] = lambda prepared: prepared,
+    change: Callable[[PreparedBatch], PreparedBatch] = lambda prepared: prepared,
     **options: Any,
 ) -> F32:
     """Have a worker learn from where the shards stand; what examples saw, float32[n, inputs]. It ends where a
@@ -235,11 +235,11 @@ def replay_of(plan: Plan) -> Replay:
     features = plan.examples.features
     assert features.statistics is not None
     return Replay(
-        features.statistics, {feature.name: feature.slot for feature in features.with_fids}
+        features.statistics, {feature.name: feature.slot for feature in features.fid_features}
     )
 
 
-def counted(shards: Sequence[Shard]) -> dict[int, U32]:
+def counter_rows(shards: Sequence[Shard]) -> dict[int, U32]:
     """The rows that shards have, by fid."""
     rows = [shard.table(Statistics.table).export() for shard in shards]
     return {
@@ -259,7 +259,7 @@ def assert_same_inputs(seen: F32, expected: F32) -> None:
 
 def assert_same_rows(shards: Sequence[Shard], expected: Mapping[int, U32]) -> None:
     """What a replay says must be there is, and nothing that was never counted."""
-    found = counted(shards)
+    found = counter_rows(shards)
     assert {fid: found[fid].tolist() for fid in expected if fid in found} == {
         fid: row.tolist() for fid, row in expected.items()
     }

@@ -40,6 +40,6 @@ def assert_counted_once(shards: Shards, source: Ids, passes: int = 1) -> None:
     assert len({str(sorted(p.shard.positions().items())) for p in shards.processes}) == 1
 
 
-def examples_known(command: Command) -> int:
+def reported_examples(command: Command) -> int:
     state = command.state()
     return 0 if state is None else state.examples

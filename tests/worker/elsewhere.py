@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.errors import NotLeadingError, ShardUnavailableError
-from trilith.ps.messages import Pulled
+from trilith.ps.messages import PulledWeights
 from trilith.ps.net.routing_table import Leader, RoutingTable
 from trilith.ps.shard.shard import Shard
 
@@ -102,9 +102,9 @@ class Connection:
     def push(self, push: Push) -> PushReceipt:
         return self.begin_push(push).result()
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
-        def pull(shard: Shard) -> Pulled:
-            return Pulled(shard.pull(fids), shard.pull_dense() if dense else {})
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[PulledWeights]:
+        def pull(shard: Shard) -> PulledWeights:
+            return PulledWeights(shard.pull(fids), shard.pull_dense() if dense else {})
 
         return self._begin(
             self._pushing if dense else self._pulling, lambda: self.process.call(pull)

@@ -29,9 +29,9 @@ from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.learners import BatchLearner, Ready
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.quarantine import Quarantine
-from trilith.worker.stages import Stages
+from trilith.worker.stages import StageTimer
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import Prepared, prepare
+from trilith.worker.stream.preparation import PreparedBatch, prepare_batches
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -87,16 +87,16 @@ def records(
     )
 
 
-def unusable(batch: MicroBatch) -> MicroBatch:
+def reject_all(batch: MicroBatch) -> MicroBatch:
     """The same records, none of which can be learned from."""
     return batch.reject(dict.fromkeys(range(len(batch.places)), "torn"))
 
 
-def prepared(*stream: MicroBatch) -> list[Prepared]:
-    return list(prepare(stream, EXAMPLES, ManualClock(77)))
+def prepared(*stream: MicroBatch) -> list[PreparedBatch]:
+    return list(prepare_batches(stream, EXAMPLES, ManualClock(77)))
 
 
-def spoilt(batch: Prepared) -> Prepared:
+def with_overflowing_inputs(batch: PreparedBatch) -> PreparedBatch:
     """The batch with inputs that are finite, and whose gradients are beyond what any may be."""
     return replace(batch, batch=replace(batch.batch, dense=np.full_like(batch.batch.dense, 1e20)))
 
@@ -125,26 +125,26 @@ def make_shard(kind: str = "logistic", capacity_rows: int = 1_000) -> Shard:
 
 
 def batch_learner(model: Model, shards: Sequence[Shard], generation: int = 0) -> BatchLearner:
-    return BatchLearner(model, RoutingClient(shards), generation, Stages(ManualClock()))
+    return BatchLearner(model, RoutingClient(shards), generation, StageTimer(ManualClock()))
 
 
 def example_learner(
     shard: Shard, generation: int = 0, layout: FeatureLayout = FEATURES.layout
 ) -> ExampleLearner:
-    return ExampleLearner(layout, RoutingClient([shard]), generation, Stages(ManualClock()))
+    return ExampleLearner(layout, RoutingClient([shard]), generation, StageTimer(ManualClock()))
 
 
-def ready(batch: Prepared, layout: FeatureLayout = FEATURES.layout) -> Ready:
+def make_ready(batch: PreparedBatch, layout: FeatureLayout = FEATURES.layout) -> Ready:
     return Ready(batch, LookupBuilder(layout.tables).build(batch.batch))
 
 
 def learn(
-    learner: Learner, batch: Prepared, layout: FeatureLayout = FEATURES.layout
+    learner: Learner, batch: PreparedBatch, layout: FeatureLayout = FEATURES.layout
 ) -> BatchResult:
     """Learn one batch to its end; what became of it."""
-    learner.offer(ready(batch, layout))
-    learner.advance()
-    learner.land()
+    learner.enqueue(make_ready(batch, layout))
+    learner.train_next()
+    learner.flush()
     [outcome] = learner.collect()
     assert outcome.prepared is batch
     return outcome.learned
@@ -206,7 +206,7 @@ class LonelyWorker:
     def state(self) -> WorkerState:
         return self.stream.state
 
-    def learn(self, *batches: Prepared) -> int:
+    def learn(self, *batches: PreparedBatch) -> int:
         """Learn these batches; from how many examples."""
         before = self.ledger.examples
         assert self.read(lambda *_: iter([(0, iter(batches))]))
@@ -218,7 +218,7 @@ class LonelyWorker:
         interruption: Callable[[], Interruption | None] = lambda: None,
     ) -> bool:
         """Learn from where the shards stand, to the end (True) or an interruption."""
-        client = self.stream.take_up(self._shards, [])
-        stages = Stages(ManualClock())
+        client = self.stream.claim_partitions(self._shards, [])
+        stages = StageTimer(ManualClock())
         loop = BatchLoop(self._model, self._layout, open_stream, self._settings, stages)
-        return loop.learn(self.stream, client, interruption)
+        return loop.train(self.stream, client, interruption)

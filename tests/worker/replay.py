@@ -14,7 +14,7 @@ import numpy as np
 from tests.ps.counter_reference import Event, Events
 from trilith.model.features.statistic import VIEW
 from trilith.model.features.statistics import ALL_SLOT, PAIR_SLOT
-from trilith.model.fids import fid
+from trilith.model.fids import make_fid
 from trilith.model.kernels.fids import cross_fids
 from trilith.ps.kernels.counters import TICK_S
 
@@ -102,9 +102,9 @@ class Replay:
         """The fid of each counted thing; 0: it has none."""
         found = {}
         for counted in self.statistics.counted:
-            own = [fid(self.slots[name], example.ids[name]) for name in counted.of]
+            own = [make_fid(self.slots[name], example.ids[name]) for name in counted.of]
             if counted.after:
-                mark = self.known[own[0]].acted_on(tick)
+                mark = self.known[own[0]].last_acted_item(tick)
                 found[counted] = crossed(mark, own[1], AFTER_SLOT) if mark else 0
             else:
                 found[counted] = own[0] if len(own) == 1 else crossed(own[0], own[1], PAIR_SLOT)
@@ -115,7 +115,7 @@ class Replay:
         if not after:
             return 0
         name = after[0].of[1]
-        return fid(self.slots[name], example.ids[name]) & IDENTITY
+        return make_fid(self.slots[name], example.ids[name]) & IDENTITY
 
     def _measure(self, statistic: Statistic, ids: dict[CounterKey, int], tick: int) -> float:
         events = self.known[ids[statistic.of]] if statistic.of.of else self.known[ALL]

@@ -102,7 +102,7 @@ def read(source: ListSource, batch_size: int, max_jump_us: int | None = None) ->
     return list(reader_of(source, batch_size, max_jump_us).read(source.partitions(), ()))
 
 
-def consistent(chunk: EventChunk) -> None:
+def assert_chunk_consistent(chunk: EventChunk) -> None:
     """Every position of the span is either a row or a rejected record, in order."""
     rows = chunk.offsets.tolist()
     rejected = [r.offset for r in chunk.rejected]
@@ -114,7 +114,7 @@ def consistent(chunk: EventChunk) -> None:
     assert chunk.columns.num_rows == len(rows)
 
 
-def whole(batch: MicroBatch) -> None:
+def assert_batch_consistent(batch: MicroBatch) -> None:
     """Every place is a row, a misfit or skipped, in order, and knows where it came from."""
     rows = batch.places.tolist()
     invalid_records = [invalid_record.place for invalid_record in batch.invalid_records]

@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from tests.cluster.status_page.synthetic import half_an_hour
+from tests.cluster.status_page.synthetic import healthy_job
 from trilith.base.metrics import declared_metrics
 from trilith.cli.outcome import outcome_table
-from trilith.cluster.status_page.document import document
+from trilith.cluster.status_page.document import status_json
 from trilith.cluster.status_page.metrics import JobMetrics
-from trilith.tools.report.outcome import outcome
+from trilith.tools.report.outcome import run_results
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.merging import merge_states
 from trilith.worker.metrics.progress import RunProgress
@@ -28,13 +28,13 @@ def test_a_counter_goes_from_the_workers_to_every_report(name):
     counters = WorkerState.decode(merge_states(states).encode()).counters
     assert counters == TrainingCounters(**{name: 1_234})
 
-    results = outcome("job", RunProgress(**counters.counts()), metrics, None)
+    results = run_results("job", RunProgress(**counters.counts()), metrics, None)
     assert results[name] == 1_234
     assert "1,234" in outcome_table(results).columns[1].cells
 
-    job, history, incidents = half_an_hour()
+    job, history, incidents = healthy_job()
     job = replace(job, counters=counters)
-    assert json.loads(document(job, history, incidents, 1e18, coarse=False))[name] == 1_234
+    assert json.loads(status_json(job, history, incidents, 1e18, coarse=False))[name] == 1_234
     samples = [sample for family in JobMetrics(lambda: job).collect() for sample in family.samples]
     series = declared_metrics(TrainingCounters)[name].series
     exported = [sample.name for sample in samples if sample.value == 1_234]

@@ -17,11 +17,11 @@ from tests.worker.counted import (
     new_shards,
     replay_of,
 )
-from tests.worker.learning import spoilt
+from tests.worker.learning import with_overflowing_inputs
 
 if TYPE_CHECKING:
     from tests.worker.counted import Paging
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 pytestmark = pytest.mark.system
 
@@ -76,7 +76,7 @@ def test_a_batch_that_is_dropped_is_counted(options: dict[str, Any]) -> None:
     own = [replace(page, more={"price": 1}) for page in pages()]
     price = {"name": "price", "kind": "numeric", "missing": 0.0, "scale": 1.0}
 
-    def spoil(batch: Prepared) -> Prepared:
-        return spoilt(batch) if 10 <= batch.records.begin < 20 else batch
+    def spoil(batch: PreparedBatch) -> PreparedBatch:
+        return with_overflowing_inputs(batch) if 10 <= batch.records.begin < 20 else batch
 
     check(Stream({"a": own}, changes={"features": [USER, ITEM, price]}), change=spoil, **options)

@@ -17,32 +17,32 @@ from trilith.api.loop import Loop
 from trilith.base.clock import SystemClock
 from trilith.cli.admin.status_screen import status_panel
 from trilith.cli.reporter import progress_line, progress_panel
-from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
+from trilith.cluster.coordinator.stream_state import restore_metrics, summarize_metrics
 from trilith.cluster.status_page.metrics import JobMetrics
-from trilith.ingest.arrow import concatenated, where
+from trilith.ingest.arrow import concat_batches, filter_rows
 from trilith.ingest.joiner.joiner import Joiner
-from trilith.ingest.joiner.outputs import partitions_of
+from trilith.ingest.joiner.outputs import choose_output_partitions
 from trilith.ingest.joiner.records import AFTER_ALL
 from trilith.job import load_job
-from trilith.job.opening.join import join_spec
+from trilith.job.opening.join import resolve_join_spec
 from trilith.job.schema.document import ErrorLocations
-from trilith.tools.report.outcome import outcome
+from trilith.tools.report.outcome import run_results
 from trilith.tools.report.run import Run
 from trilith.tools.report.run_page import run_page
 from trilith.worker.ledger import Ledger
 from trilith.worker.merging import merge_states
 from trilith.worker.metrics.earnings import Earnings
 from trilith.worker.metrics.heads import new_metrics
-from trilith.worker.metrics.loop_diagnosis import judge_loop, loop_problem
+from trilith.worker.metrics.loop_diagnosis import diagnose_loop, judge_loop
 from trilith.worker.metrics.progress import RunProgress
-from trilith.worker.metrics.progressive import carried_state
+from trilith.worker.metrics.progressive import carry_over_state
 from trilith.worker.metrics.spec import LoopSpec, MetricsSpec
-from trilith.worker.metrics.verdict import verdict_on
+from trilith.worker.metrics.verdict import judge_job
 from trilith.worker.quarantine import Quarantine
 from trilith.worker.state import WorkerState
 from trilith.worker.step import BatchResult
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.preparation import prepare_batches
 
 N, SECOND, START = 1_000, 10**6, 1_800_000_000 * 10**6
 LABELS = {"buy": {"window": "2m"}, "click": {"window": "1m"}}
@@ -83,8 +83,8 @@ def clicked(rate, places=1):
 
 def joined(folder, log):
     job = load_job(folder / "job.yaml")
-    joiner = Joiner(join_spec(job, ErrorLocations(job.document)))
-    acted = where(log, log["click"].to_numpy() == 1).to_pylist()
+    joiner = Joiner(resolve_join_spec(job, ErrorLocations(job.document)))
+    acted = filter_rows(log, log["click"].to_numpy() == 1).to_pylist()
     actions = [
         record | {"action": name, "event_ts_us": record["event_ts_us"] + (at % 50 + wait) * SECOND}
         for at, record in enumerate(acted)
@@ -92,17 +92,19 @@ def joined(folder, log):
     ]
     steps = [joiner.step(log.drop_columns("click"), pa.RecordBatch.from_pylist(actions), START)]
     steps.append(joiner.step(None, None, AFTER_ALL))
-    return concatenated([step.examples for step in steps if step.examples is not None])
+    return concat_batches([step.examples for step in steps if step.examples is not None])
 
 
 def state_after(plan, partition, records, begin, end, before=None):
     ledger = Ledger(new_metrics(plan.train.metrics), Quarantine(None))
-    ledger.begin_at(before and replace(before, metrics=carried_state(before.metrics)))
+    ledger.reset_to_state(before and replace(before, metrics=carry_over_state(before.metrics)))
     own = records.slice(begin, end - begin)
     times = own["event_ts_us"].to_numpy()
     raw = MicroBatch(0, len(own), (partition,), (begin,), None, np.arange(len(own)), own, times)
-    for batch in prepare([raw], plan.examples, SystemClock(), lambda _: 250, keeps_raw=True):
-        ledger.account(batch, BatchResult(np.full(batch.batch.size, 0.5, np.float32)))
+    for batch in prepare_batches(
+        [raw], plan.examples, SystemClock(), lambda _: 250, keeps_raw=True
+    ):
+        ledger.record_outcome(batch, BatchResult(np.full(batch.batch.size, 0.5, np.float32)))
     return WorkerState.decode(ledger.state().encode())
 
 
@@ -125,11 +127,14 @@ def test_two_workers_that_restart_count_each_request_and_click_once(tmp_path, ke
     plan, items, clicks = plan_of(tmp_path, **keys), slates(7, 0.6, 3), clicked(0.2, 3)
     log = log_of(items, clicks, served_randomly=np.arange(N) % 2)
     examples = joined(tmp_path, log)
-    parts = {f"p{n}": where(examples, partitions_of(examples, 2, "") == n) for n in range(2)}
+    parts = {
+        f"p{n}": filter_rows(examples, choose_output_partitions(examples, 2, "") == n)
+        for n in range(2)
+    }
     # The restart splits a slate, and some records are read again.
     saved = merge_states([state_after(plan, *part, 0, 700) for part in parts.items()])
     later = [state_after(plan, *part, 400, 10**6, saved) for part in parts.items()]
-    total = metrics_of(merge_states([saved, *later]), plan.train.metrics).earnings.total()
+    total = restore_metrics(merge_states([saved, *later]), plan.train.metrics).earnings.total()
     shares = np.bincount(items[::2, 0]) / (N / 2)
     assert (total.requests, total.clicks) == (N, clicks.sum())
     assert total.top_item_share == shares.max()
@@ -228,9 +233,9 @@ def with_lift(items, policy, random, first=0):
 def test_loop_with_perfect_predictions_is_judged_by_its_reward(log, good, words):
     metrics = new_metrics(MetricsSpec(loop=LoopSpec("click", logs_all=True)))
     metrics.update(np.float32([0.01, 0.99] * 50), np.float32([0, 1] * 50), np.full(100, START))
-    assert verdict_on(metrics).good
+    assert judge_job(metrics).good
     metrics.earnings.update([log])
-    verdict = verdict_on(metrics)
+    verdict = judge_job(metrics)
     assert verdict.good is good, verdict.text
     assert all(word in verdict.text for word in words), verdict.text
 
@@ -239,17 +244,17 @@ def test_an_old_lift_does_not_hide_a_new_collapse():
     before = [with_lift(slates(7, 0), 0.8, 0.2, at * N) for at in range(5)]
     after = [with_lift(slates(7, 1), 0.2, 0.2, at * N) for at in (5, 6)]
     assert judge_loop(earnings_of(*before))[0]
-    assert "collapsed" in loop_problem(earnings_of(*before, *after)).text
+    assert "collapsed" in diagnose_loop(earnings_of(*before, *after)).text
 
 
 def test_every_display_shows_the_loops_reward_first():
     metrics = new_metrics(MetricsSpec(loop=LoopSpec("click")))
     metrics.earnings.update([log_of(slates(7, 1), RANDOM[:, None], served_randomly=RANDOM)])
-    loop, problem = metrics.earnings.metrics(), loop_problem(metrics.earnings)
+    loop, problem = metrics.earnings.metrics(), diagnose_loop(metrics.earnings)
     progress = RunProgress(loop=loop, loop_problem=problem)
     job = job_at(900.0, np.random.default_rng(1))
     job = replace(
-        job, status=replace(job.status, metrics=summary_of(metrics)), loop_problem=problem
+        job, status=replace(job.status, metrics=summarize_metrics(metrics)), loop_problem=problem
     )
     for shown in (
         progress_line(progress),
@@ -265,7 +270,7 @@ def test_every_display_shows_the_loops_reward_first():
     }
     assert samples["trilith_loop_clicks_per_request", "recent"] == 0.334
     assert samples["trilith_job_problem", "loop", "warning", "yes"] == 1
-    found = outcome("shop", progress, metrics, None)
+    found = run_results("shop", progress, metrics, None)
     assert (found["loop_lift"], found["loop_problem"]) == (-1, str(problem))
     page = run_page(Run("shop", metrics, progress, (), ""), found)
     assert (page.tiles[0].value, page.plots[0].title) == ("0.334", "Clicks per request")
@@ -296,4 +301,4 @@ def test_a_loss_that_includes_fake_negatives_does_not_outweigh_a_lift(pending_s,
     is_random = np.arange(N) % 2
     clicks = np.random.default_rng(1).random(N) < np.where(is_random, 0.2, 0.9)
     metrics.earnings.update([log_of(slates(7, 0.2), clicks[:, None], served_randomly=is_random)])
-    assert verdict_on(metrics).good is good
+    assert judge_job(metrics).good is good

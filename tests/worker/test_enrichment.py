@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.jobs import job_text
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.features.enricher import Examples
 from trilith.ps.shard.shard import Shard
 
@@ -33,7 +33,7 @@ def test_independent_reads_are_combined_into_one_pull(counted, expected):
         label={"column": "click"},
         model={"kind": "deepfm"},
     )
-    plan = resolve(parse_job(job))
+    plan = resolve_plan(parse_job(job))
     shard, pulls = Shard(plan.shards[0]), []
     columns = {"user": [1, 1], "item": [2, 2], "brand": [3, None], "click": [1, 0]}
     records = pa.record_batch({**columns, "image": [[0.0, 1.0], None]})

@@ -22,7 +22,7 @@ from tests.worker.learning import (
 from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.loss import sigmoid
-from trilith.serving.replica.row_store import stores_of
+from trilith.serving.replica.row_store import make_factories
 from trilith.serving.replica.shard_tables import ShardTables
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.metrics.progressive import MetricsSpec
@@ -37,9 +37,9 @@ FROZEN_S = 300.0
 STEP = 64
 
 
-def by_a_replica(kind: str, shard: Shard, base: Block, batch: Batch) -> F32:
+def replica_predictions(kind: str, shard: Shard, base: Block, batch: Batch) -> F32:
     """What a replica predicts that was restored from a base."""
-    tables = ShardTables(stores_of([shard.spec]))
+    tables = ShardTables(make_factories([shard.spec]))
     tables.apply(base)
     lookups = LookupBuilder(FEATURES.layout.tables).build(batch)
     rows = {name: tables.read(name, lookup.fids)[0] for name, lookup in lookups.items()}
@@ -59,28 +59,30 @@ def test_frozen_model_predicts_like_a_replica_restored_at_the_same_epoch(
         [batch] = prepared(records(begin, begin + STEP))
         learn(learner, batch)
     frozen = FrozenModel(FROZEN_S, make_model(kind), FEATURES.layout)
-    frozen.begin([shard])
+    frozen.reset([shard])
     frozen.freeze()
     shard.seal(0)
     base = shard.export(0)
     [later] = prepared(records(640, 1_000))
     learn(learner, later)
-    expected = by_a_replica(kind, shard, base, later.batch)
+    expected = replica_predictions(kind, shard, base, later.batch)
     np.testing.assert_array_equal(frozen.predict(later.batch), expected)
-    assert not np.array_equal(expected, by_a_replica(kind, shard, shard.export(0), later.batch))
+    assert not np.array_equal(
+        expected, replica_predictions(kind, shard, shard.export(0), later.batch)
+    )
 
 
 def test_frozen_model_has_the_configured_age_and_scores_a_small_sample() -> None:
     shard = make_shard()
     learner = example_learner(shard)
     frozen = FrozenModel(FROZEN_S, make_model(), FEATURES.layout)
-    frozen.begin([shard])
+    frozen.reset([shard])
     bases: dict[int, Block] = {}
     requested, end = 0, 12_800
     for begin in range(0, end, STEP):
         [batch] = prepared(records(begin, begin + STEP))
         learn(learner, batch)
-        found = frozen.ask(batch.batch)
+        found = frozen.predict_sample(batch.batch)
         bases[begin + STEP - 1] = shard.export(0)  # one record a second
         if found is None:
             continue
@@ -93,7 +95,8 @@ def test_frozen_model_has_the_configured_age_and_scores_a_small_sample() -> None
         ]
         assert any(
             np.array_equal(
-                by_a_replica("logistic", shard, base, batch.batch)[found.rows], found.probabilities
+                replica_predictions("logistic", shard, base, batch.batch)[found.rows],
+                found.probabilities,
             )
             for base in old_enough
         )
@@ -104,13 +107,13 @@ def test_frozen_copy_from_before_a_rollback_is_not_used_afterward() -> None:
     shard = make_shard()
     learner = example_learner(shard)
     frozen = FrozenModel(FROZEN_S, make_model(), FEATURES.layout)
-    frozen.begin([shard])
+    frozen.reset([shard])
     [batch] = prepared(records(0, 6_000))
     learn(learner, batch)
-    assert frozen.ask(batch.batch) is None
+    assert frozen.predict_sample(batch.batch) is None
     [later] = prepared(records(6_300, 6_400))
-    frozen.begin([shard])
-    assert frozen.ask(later.batch) is None
+    frozen.reset([shard])
+    assert frozen.predict_sample(later.batch) is None
 
 
 @pytest.mark.system

@@ -23,7 +23,7 @@ from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.worker.learners import BatchLearner
-from trilith.worker.stages import Stages
+from trilith.worker.stages import StageTimer
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -33,7 +33,7 @@ SIZE = 200
 CLICK, DWELL = Head("click"), Head("dwell", LOSSES["poisson"])
 
 
-def learned(heads: tuple[Head, ...], labels: F32, experts: int | None = None) -> Shard:
+def train_shard(heads: tuple[Head, ...], labels: F32, experts: int | None = None) -> Shard:
     """A shard that has learned all batches with these labels, float32[SIZE, heads]."""
     layout = FEATURES.layout
     options = {"dim": 4, "hidden": (8,), "experts": experts}
@@ -48,7 +48,7 @@ def learned(heads: tuple[Head, ...], labels: F32, experts: int | None = None) ->
     rows = Initializer("normal", 0.05, leading_zeros=len(heads))
     table = TableSpec(TABLE, model.row_width, AdaGrad(0.1), rows)
     shard = Shard(ShardSpec("m", (table,), tuple(dense), seed=3))
-    learner = BatchLearner(model, RoutingClient([shard]), 0, Stages(ManualClock()))
+    learner = BatchLearner(model, RoutingClient([shard]), 0, StageTimer(ManualClock()))
     for number, batch in enumerate(BATCHES):
         own = labels[number * 40 : (number + 1) * 40]
         found = learn(learner, replace(batch, batch=replace(batch.batch, labels=own)))
@@ -73,7 +73,7 @@ def weights(shard: Shard) -> dict[str, F32]:
     return found | dense
 
 
-def same(first: dict[str, F32], other: dict[str, F32]) -> None:
+def assert_same_weights(first: dict[str, F32], other: dict[str, F32]) -> None:
     assert first.keys() == other.keys()
     for name, found in first.items():
         assert found.tobytes() == other[name].tobytes(), name
@@ -83,7 +83,7 @@ def same(first: dict[str, F32], other: dict[str, F32]) -> None:
 def test_head_whose_label_is_always_missing_is_never_updated(experts: int | None) -> None:
     labels = labels_of(1)
     labels[:, 1] = np.nan
-    shard = learned((CLICK, DWELL), labels, experts)
+    shard = train_shard((CLICK, DWELL), labels, experts)
     found = weights(shard)
     assert not found["1"].any()
     own = [values for name, values in found.items() if name.startswith("dwell.")]
@@ -98,9 +98,9 @@ def test_head_whose_label_is_always_missing_is_never_updated(experts: int | None
 def test_zero_head_weight_is_equivalent_to_a_missing_label(seed: int, experts: int | None) -> None:
     """To the bit, in everything that is learned: so a missing label has no share in what heads have in common."""
     labels = labels_of(seed)
-    none = learned((CLICK, DWELL._replace(weight=0.0)), labels, experts)
+    none = train_shard((CLICK, DWELL._replace(weight=0.0)), labels, experts)
     labels[:, 1] = np.nan
-    same(weights(none), weights(learned((CLICK, DWELL), labels, experts)))
+    assert_same_weights(weights(none), weights(train_shard((CLICK, DWELL), labels, experts)))
 
 
 @settings(deadline=None, max_examples=8)
@@ -109,7 +109,7 @@ def test_heads_with_the_same_label_and_loss_train_identically(
     seed: int, experts: int | None
 ) -> None:
     labels = np.repeat(labels_of(seed)[:, 1:], 2, axis=1)
-    found = weights(learned((DWELL, DWELL._replace(name="again")), labels, experts))
+    found = weights(train_shard((DWELL, DWELL._replace(name="again")), labels, experts))
     assert found["0"].any()
     np.testing.assert_array_equal(found["0"], found["1"])
     for name in [name for name in found if name.startswith("dwell.")]:
@@ -121,7 +121,7 @@ def test_head_influence_grows_with_its_weight() -> None:
     alone = labels.copy()
     alone[:, 1] = np.nan
     base, little, much = (
-        weights(learned((CLICK, DWELL._replace(weight=w)), own))["2"]
+        weights(train_shard((CLICK, DWELL._replace(weight=w)), own))["2"]
         for w, own in ((1.0, alone), (0.1, labels), (10.0, labels))
     )
     assert np.abs(little - base).sum() < np.abs(much - base).sum()

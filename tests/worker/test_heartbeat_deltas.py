@@ -17,8 +17,8 @@ from trilith.base.clock import ManualClock
 from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import Members
 from trilith.ps.net.routing_table import Leader, RoutingTable
-from trilith.worker.deltas import delta_of, with_delta
-from trilith.worker.guard.observation import Observation, Observed, ObservedColumns
+from trilith.worker.deltas import apply_delta, compute_delta
+from trilith.worker.guard.observation import Observation, ObservedColumns, ObservedWindows
 from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
 from trilith.worker.heartbeat_deltas import (
     DeltaReceiver,
@@ -50,7 +50,7 @@ values = st.recursive(
 @settings(max_examples=200)
 def test_a_delta_rebuilds_the_value_with_its_types_and_order(old: Any, new: Any) -> None:
     before = repr(old)
-    assert repr(with_delta(old, over_the_wire(delta_of(old, new)))) == repr(new)
+    assert repr(apply_delta(old, over_the_wire(compute_delta(old, new)))) == repr(new)
     assert repr(old) == before
 
 
@@ -84,7 +84,7 @@ class Worker:
             self.heartbeat,
             state=WorkerState(self._metrics.to_dict(), positions=positions),
             counted=positions,
-            observed=Observed(int(times_us[-1]), min(self._windows), self._windows),
+            observed=ObservedWindows(int(times_us[-1]), min(self._windows), self._windows),
         )
 
 
@@ -108,7 +108,7 @@ class Coordinator:
         return over_the_wire(response)
 
 
-def plain(heartbeat: WorkerHeartbeat) -> object:
+def comparable_heartbeat(heartbeat: WorkerHeartbeat) -> object:
     observed = heartbeat.observed
     windows = [(number, seen.values.tobytes()) for number, seen in observed.windows.items()]
     return replace(heartbeat, observed=replace(observed, windows=windows))
@@ -128,7 +128,9 @@ def test_metrics_merged_from_deltas_match_full_heartbeats_under_any_faults(run: 
         response = coordinator.receive(request)
         if response.is_accepted:
             reference.record(whole)
-            assert plain(coordinator.members.worker(whole.worker)) == plain(whole)
+            assert comparable_heartbeat(
+                coordinator.members.last_heartbeat(whole.worker)
+            ) == comparable_heartbeat(whole)
         return response
 
     def send(request: HeartbeatDelta) -> DesiredDelta:
@@ -162,9 +164,11 @@ def test_metrics_merged_from_deltas_match_full_heartbeats_under_any_faults(run: 
             continue
         # One heartbeat that gets through repairs everything.
         assert worker.sender.worker_heartbeat(worker.heartbeat) == coordinator.desired
-        assert plain(coordinator.members.worker(number)) == plain(worker.heartbeat)
-        assert coordinator.members.merged().encode() == reference.merged().encode()
-        assert coordinator.members.counted == reference.counted
+        assert comparable_heartbeat(
+            coordinator.members.last_heartbeat(number)
+        ) == comparable_heartbeat(worker.heartbeat)
+        assert coordinator.members.merged_state().encode() == reference.merged_state().encode()
+        assert coordinator.members.counted_positions == reference.counted_positions
 
 
 def test_only_changes_are_sent_also_after_a_lost_response() -> None:
@@ -180,9 +184,9 @@ def test_only_changes_are_sent_also_after_a_lost_response() -> None:
     worker.train(random, 50_000)
     with pytest.raises(JobBusyError):
         worker.sender.worker_heartbeat(worker.heartbeat)
-    state = coordinator.members.merged()
+    state = coordinator.members.merged_state()
     worker.sender.worker_heartbeat(replace(worker.heartbeat, examples_per_s=5.0))
-    assert coordinator.members.merged() is state
+    assert coordinator.members.merged_state() is state
     worker.train(random, 20)
     worker.sender.worker_heartbeat(worker.heartbeat)
     whole, idle, trained = coordinator.sizes

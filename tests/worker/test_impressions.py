@@ -28,10 +28,10 @@ from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 from trilith.worker.learners import BatchLearner, Ready
-from trilith.worker.stages import Stages
-from trilith.worker.stream.batching import Sizes, batches
+from trilith.worker.stages import StageTimer
+from trilith.worker.stream.batching import OffsetSizes, iter_batches
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.preparation import prepare_batches
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -52,7 +52,7 @@ EXAMPLES = ExampleSpec(
 Prices = list[float | None]
 
 
-def piece(begin: int, records: Sequence[Prices]) -> MicroBatch:
+def make_micro_batch(begin: int, records: Sequence[Prices]) -> MicroBatch:
     """Records of a partition from begin on; the prices say how many items each has."""
     at = np.arange(begin, begin + len(records))
     columns = {
@@ -75,8 +75,8 @@ def test_a_batch_has_as_many_whole_records_as_fit(
 ) -> None:
     records: list[Prices] = [[1.0] * count for count in counts]
     edges = [0, *sorted(cut % (len(records) + 1) for cut in cuts), len(records)]
-    pieces = (piece(a, records[a:b]) for a, b in itertools.pairwise(edges))
-    found = list(batches(pieces, 0, lambda _: batch_size, stop, Sizes(EXPLODE.sizes)))
+    pieces = (make_micro_batch(a, records[a:b]) for a, b in itertools.pairwise(edges))
+    found = list(iter_batches(pieces, 0, lambda _: batch_size, stop, OffsetSizes(EXPLODE.sizes)))
     end = len(records) if stop is None else min(stop, len(records))
     # One that is empty, or too long to be used, counts as one.
     weights = [count if 0 < count <= EXPLODE.max_items else 1 for count in counts]
@@ -90,19 +90,19 @@ def test_a_batch_has_as_many_whole_records_as_fit(
     assert [(batch.begin, batch.end) for batch in found] == expected
     # Whoever goes on after any of them has the same ones.
     for number, (begin, _) in enumerate(expected):
-        rest = batches(
-            iter([piece(begin, records[begin:])]),
+        rest = iter_batches(
+            iter([make_micro_batch(begin, records[begin:])]),
             begin,
             lambda _: batch_size,
             stop,
-            Sizes(EXPLODE.sizes),
+            OffsetSizes(EXPLODE.sizes),
         )
         assert [(batch.begin, batch.end) for batch in rest] == expected[number:]
 
 
 @given(st.lists(st.lists(st.none() | st.floats(0, 9), max_size=4), min_size=1, max_size=12))
 def test_record_is_trained_on_atomically(records: list[Prices]) -> None:
-    [batch] = prepare([piece(100, records)], EXAMPLES, ManualClock(5))
+    [batch] = prepare_batches([make_micro_batch(100, records)], EXAMPLES, ManualClock(5))
     good = [i for i, prices in enumerate(records) if prices and None not in prices]
     expected = [100 + i for i in good for _ in records[i]]
     assert batch.records.places.tolist() == batch.batch.event_ts_us.tolist() == expected
@@ -118,18 +118,20 @@ def test_record_is_trained_on_atomically(records: list[Prices]) -> None:
     ]
 
 
-def learned(stream: list[MicroBatch], examples: ExampleSpec) -> tuple[dict[str, Any], list[F32]]:
+def train_on_stream(
+    stream: list[MicroBatch], examples: ExampleSpec
+) -> tuple[dict[str, Any], list[F32]]:
     """What a shard holds after a stream, and what was predicted of it."""
     model = build_model("logistic", examples.features.layout, {})
     table = TableSpec("embedding", model.row_width, AdaGrad(0.1), Initializer())
     dense = tuple(DenseSpec(n, s.shape, AdaGrad(0.1)) for n, s in model.dense_shapes().items())
     shard = Shard(ShardSpec("m", (table,), dense))
     lookups = LookupBuilder(examples.features.layout.tables)
-    learner = BatchLearner(model, RoutingClient([shard]), 0, Stages(ManualClock()))
+    learner = BatchLearner(model, RoutingClient([shard]), 0, StageTimer(ManualClock()))
     predicted = []
-    for batch in prepare(stream, examples, ManualClock()):
-        learner.offer(Ready(batch, lookups.build(batch.batch)))
-        learner.advance()
+    for batch in prepare_batches(stream, examples, ManualClock()):
+        learner.enqueue(Ready(batch, lookups.build(batch.batch)))
+        learner.train_next()
         [outcome] = learner.collect()
         assert outcome.learned.probabilities is not None
         predicted.append(outcome.learned.probabilities)
@@ -145,23 +147,27 @@ def learned(stream: list[MicroBatch], examples: ExampleSpec) -> tuple[dict[str, 
 def test_list_records_train_the_same_model_as_a_flat_log() -> None:
     random = np.random.default_rng(7)
     records: list[Prices] = [random.random(4).tolist() for _ in range(60)]
-    stream = list(batches(iter([piece(0, records)]), 0, lambda _: 32, None, Sizes(EXPLODE.sizes)))
+    stream = list(
+        iter_batches(
+            iter([make_micro_batch(0, records)]), 0, lambda _: 32, None, OffsetSizes(EXPLODE.sizes)
+        )
+    )
     assert {batch.end - batch.begin for batch in stream} == {8, 4}
-    found = EXPLODE.explode(piece(0, records).columns)
+    found = EXPLODE.explode(make_micro_batch(0, records).columns)
     flat = MicroBatch(
         *(0, 240, ("p",), (0,), None, np.arange(240)),
         found.columns,
         np.repeat(np.arange(60), 4),
     )
     without = replace(EXAMPLES, explode=None)
-    rows, predicted = learned(stream, EXAMPLES)
-    same, again = learned(list(batches(iter([flat]), 0, lambda _: 32)), without)
+    rows, predicted = train_on_stream(stream, EXAMPLES)
+    same, again = train_on_stream(list(iter_batches(iter([flat]), 0, lambda _: 32)), without)
     assert rows == same
     np.testing.assert_array_equal(np.concatenate(predicted), np.concatenate(again))
 
 
 def test_quarantined_record_shows_the_offending_item() -> None:
-    [batch] = prepare([piece(0, [[1.0, None, 2.0]])], EXAMPLES, ManualClock())
+    [batch] = prepare_batches([make_micro_batch(0, [[1.0, None, 2.0]])], EXAMPLES, ManualClock())
     [rejected] = batch.records.rejected
     assert '"item": 1, "price": null' in rejected.record
     assert batch.batch.size == 0

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from tests.model.pipelines import pipeline_of
-from tests.worker.learning import FEATURES, TABLE, learn, prepared, records, unusable
+from tests.worker.learning import FEATURES, TABLE, learn, prepared, records, reject_all
 from trilith.base.clock import ManualClock
 from trilith.base.errors import SpecError
-from trilith.model.features.flatten import flatten
+from trilith.model.features.flatten import flatten_fids
 from trilith.model.models import build_model
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense.spec import DenseSpec
@@ -20,8 +20,8 @@ from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
-from trilith.worker.example_learners import ExampleLearner, example_learner
-from trilith.worker.stages import Stages
+from trilith.worker.example_learners import ExampleLearner, create_example_learner
+from trilith.worker.stages import StageTimer
 
 OPTIONS: dict[str, dict[str, object]] = {"fm": {"dim": 4}, "deepfm": {"dim": 4, "hidden": (8,)}}
 FIELDS = len(FEATURES.layout.fields)
@@ -39,8 +39,8 @@ def learner_of(kind: str, seed: int = 3) -> tuple[ExampleLearner, Shard]:
     rows = Initializer("normal", 0.05, leading_zeros=1)
     table = TableSpec(TABLE, model.row_width, Kalman(fields=FIELDS + 1), rows)
     shard = Shard(ShardSpec("m", (table,), tuple(dense), seed=seed))
-    stages = Stages(ManualClock())
-    return example_learner(model, FEATURES.layout, RoutingClient([shard]), 0, stages), shard
+    stages = StageTimer(ManualClock())
+    return create_example_learner(model, FEATURES.layout, RoutingClient([shard]), 0, stages), shard
 
 
 def test_only_a_model_with_layers_needs_lookups() -> None:
@@ -83,7 +83,7 @@ def test_duplicate_and_empty_batches_cause_no_update() -> None:
     again = learn(learner, FIRST)
     assert (again.probabilities, again.dropped) == (None, None)
     assert shard.digest() == before
-    nothing = learn(learner, prepared(unusable(records(60, 70)))[0])
+    nothing = learn(learner, prepared(reject_all(records(60, 70)))[0])
     assert nothing.probabilities is not None
     assert nothing.probabilities.size == 0
     assert shard.positions() == {"p": 70}
@@ -109,10 +109,10 @@ def test_layers_need_the_kalman_optimizer() -> None:
     learner, _ = learner_of("deepfm")
     table = TableSpec(TABLE, 1, AdaGrad())
     shard = Shard(ShardSpec("m", (table,), (DenseSpec("linear", (2,), AdaGrad()),)))
-    flat = flatten(FIRST.batch, FEATURES.layout.fields)
-    examples = learner.examples_of(FIRST.batch, flat, inputs=FIRST.batch.dense)
+    flat = flatten_fids(FIRST.batch, FEATURES.layout.fields)
+    examples = learner.build_push(FIRST.batch, flat, inputs=FIRST.batch.dense)
     nothing = RowGradients(
         np.empty(0, np.uint64), np.empty((0, 1), np.float32), np.empty(0, np.uint32)
     )
     with pytest.raises(SpecError, match="needs kalman"):
-        shard.learn_examples(replace(examples, vectors=nothing))
+        shard.train_examples(replace(examples, vectors=nothing))

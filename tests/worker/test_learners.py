@@ -15,11 +15,11 @@ from tests.worker.learning import (
     example_learner,
     learn,
     make_model,
+    make_ready,
     make_shard,
     prepared,
-    ready,
     records,
-    unusable,
+    reject_all,
 )
 from trilith.base.errors import StaleGenerationError, TableFullError
 from trilith.ingest.errors import WorkerError
@@ -32,7 +32,7 @@ from trilith.ps.optimizers import Sgd
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
-from trilith.worker.stream.preparation import Prepared
+from trilith.worker.stream.preparation import PreparedBatch
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -150,7 +150,7 @@ def test_per_example_training_drops_a_batch_with_non_finite_inputs(value: float)
 @pytest.mark.parametrize("number", [0, 1], ids=["batch", "example"])
 def test_empty_batch_advances_the_position(number: int) -> None:
     learner, shard = learners()[number]
-    learned = learn(learner, prepared(unusable(records(0, 40)))[0])
+    learned = learn(learner, prepared(reject_all(records(0, 40)))[0])
     assert learned.probabilities is not None
     assert learned.probabilities.size == 0
     assert shard.positions() == {"p": 40}
@@ -232,7 +232,7 @@ def test_prediction_batch_cannot_be_used_for_training(batch: Batch) -> None:
 
 def test_fm_predictions_match_its_forward_pass() -> None:
     shard, model = make_shard("fm"), make_model("fm")
-    lookups = ready(FIRST).lookups
+    lookups = make_ready(FIRST).lookups
     rows = shard.pull({TABLE: lookups[TABLE].fids})
     expected = sigmoid(model.forward(Inputs(FIRST.batch, lookups, rows, shard.pull_dense())))
     learned = learn(batch_learner(make_model("fm"), [shard]), FIRST)
@@ -251,7 +251,7 @@ def test_push_indicates_whether_an_examples_fids_are_distinct(
     fields = (FidField("a", 1, "t"), FidField("b", second_slot, "t", pooling))
     shard = Shard(ShardSpec("m", (TableSpec("t", 1, Sgd(1.0)),)))
     reported: list[ExamplePush] = []
-    monkeypatch.setattr(shard, "learn_examples", reported.append)
+    monkeypatch.setattr(shard, "train_examples", reported.append)
     offsets = None if pooling is None else np.arange(3)
     batch = Batch(
         size=2,
@@ -265,5 +265,5 @@ def test_push_indicates_whether_an_examples_fids_are_distinct(
         spans=(Span("p", 0, 2),),
     )
     layout = FeatureLayout(fields)
-    learn(example_learner(shard, layout=layout), Prepared(FIRST.records, batch), layout)
+    learn(example_learner(shard, layout=layout), PreparedBatch(FIRST.records, batch), layout)
     assert [examples.distinct for examples in reported] == [distinct]

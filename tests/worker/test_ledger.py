@@ -11,10 +11,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.worker.learning import LonelyWorker, make_shard, prepared, records, spoilt
+from tests.worker.learning import (
+    LonelyWorker,
+    make_shard,
+    prepared,
+    records,
+    with_overflowing_inputs,
+)
 from trilith.base.errors import TableFullError
 from trilith.ingest.sources.passes import name_in_pass
-from trilith.worker.assigned_stream import _uncounted
+from trilith.worker.assigned_stream import _drop_counted
 from trilith.worker.errors import MetricsError
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
@@ -79,10 +85,10 @@ def test_records_rebatched_for_a_restored_shard_are_counted_once(by_example) -> 
 def test_a_partly_counted_batch_keeps_its_predictions_before_the_floor() -> None:
     [batch] = prepared(records(30, 80))
     values = np.linspace(0.1, 0.9, 50, dtype=np.float32)
-    batch, result = _uncounted(batch, BatchResult(values / 2, unshrunk=values), {"p": 50})
+    batch, result = _drop_counted(batch, BatchResult(values / 2, unshrunk=values), {"p": 50})
     np.testing.assert_array_equal(result.unshrunk, values[20:])
     np.testing.assert_array_equal(result.probabilities, values[20:] / 2)
-    assert LonelyWorker([make_shard()], by_example=False).ledger.account(batch, result) == 30
+    assert LonelyWorker([make_shard()], by_example=False).ledger.record_outcome(batch, result) == 30
 
 
 @pytest.mark.parametrize("by_example", [False, True])
@@ -93,7 +99,7 @@ def test_a_batch_that_is_not_finite_is_counted_and_reported(
     dead = tmp_path / "dead.jsonl"
     worker = LonelyWorker([shard], by_example=by_example, quarantine=Quarantine(dead))
     good, bad, later = prepared(records(0, 50), records(50, 60), records(60, 99))
-    bad = spoilt(bad)
+    bad = with_overflowing_inputs(bad)
     assert worker.learn(good) == 50
     weights = shard.table("embedding").export().weights
     for _ in range(2):
@@ -160,7 +166,7 @@ def test_examples_are_grouped_by_a_column_of_the_stream() -> None:
     )
     torn = prepared(with_rejected(records(0, 80), 3, 4))[0]
     worker.learn(torn)
-    groups = worker.ledger.metrics.groups("user")
+    groups = worker.ledger.metrics.metrics_by_group("user")
     users = torn.records.columns.column("user").to_pylist()
     assert {name: m.examples for name, m in groups.items()} == {
         str(user): users.count(user) for user in set(users)
@@ -184,7 +190,7 @@ def test_observer_gets_trained_batches_and_their_pre_update_predictions() -> Non
         [make_shard()], by_example=True, on_batch=lambda *batch: seen.append(batch)
     )
     good, bad = prepared(records(0, 9), records(9, 12))
-    for batch in (good, good, spoilt(bad)):
+    for batch in (good, good, with_overflowing_inputs(bad)):
         worker.learn(batch)
     assert len(seen) == 1
     assert seen[0][0] is good.records
@@ -212,7 +218,7 @@ def test_example_is_late_if_it_arrives_long_after_a_newer_event(
         [item] = prepared(rest.split_at(min(begin + batch, len(times)))[0])
         half = np.full(item.batch.size, 0.5, np.float32)
         for _ in range(2):  # a repeat counts for nothing
-            ledger.account(item, BatchResult(half))
+            ledger.record_outcome(item, BatchResult(half))
     clocks = [max(times[: i + 1]) for i in range(len(times))]
     assert ledger.counters.late == sum(
         clock - time > lateness for clock, time in zip(clocks, times, strict=True)
@@ -239,6 +245,6 @@ def test_metrics_do_not_depend_on_how_often_they_are_read() -> None:
     for number, batch in enumerate(prepared(*(records(at, at + 8) for at in range(0, 80, 8)))):
         learned = BatchResult(np.full(8, 0.05 * (1 + number), np.float32))
         for ledger in (seldom, often):
-            ledger.account(batch, learned)
+            ledger.record_outcome(batch, learned)
         assert often.metrics.totals().examples == 8 * (number + 1)
     assert seldom.metrics.to_dict() == often.metrics.to_dict()

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.more import more
-from tests.worker.command import Command, opened, worker, working
-from tests.worker.counts import BATCH, assert_counted_once, examples_known, shards_of
+from tests.more import extra_cases
+from tests.worker.command import Command, make_open_stream, running_workers, worker
+from tests.worker.counts import BATCH, assert_counted_once, reported_examples, shards_of
 from tests.worker.record_ids import ONE_ID, TIMED_ID, Ids
 from trilith.base.errors import PositionGapError, StaleGenerationError
 
@@ -27,7 +27,7 @@ STALENESS = (0, 1, 3)
     ("seed", "staleness"),
     [
         *((seed, STALENESS[seed % 3]) for seed in range(6)),
-        *more((seed, STALENESS[(seed + by) % 3]) for seed in range(6) for by in (1, 2)),
+        *extra_cases((seed, STALENESS[(seed + by) % 3]) for seed in range(6) for by in (1, 2)),
     ],
 )
 def test_counts_are_exact_after_any_schedule(seed: int, staleness: int) -> None:
@@ -43,12 +43,19 @@ def test_counts_are_exact_after_any_schedule(seed: int, staleness: int) -> None:
     command = Command(shards)
     command.assign({0: "ab", 1: "cd"})
     loops = [
-        worker(n, command, examples, opened(source, examples, BATCH, passes), staleness, passes)
+        worker(
+            n,
+            command,
+            examples,
+            make_open_stream(source, examples, BATCH, passes),
+            staleness,
+            passes,
+        )
         for n in (0, 1)
     ]
     saved: list[Block | None] = [None] * len(shards.processes)
     falls_back, moves, loses_calls = False, 0, shards.loss > 0
-    with working(command, *loops):
+    with running_workers(command, *loops):
         for _ in range(int(rng.integers(6, 16))):
             shards.wait_for_pushes(int(rng.integers(1, 30)), timeout_s=0.2)
             number = int(rng.integers(len(shards.processes)))
@@ -69,7 +76,7 @@ def test_counts_are_exact_after_any_schedule(seed: int, staleness: int) -> None:
                 case 4:
                     command.barrier = (command.barrier or 0) + 1 + int(rng.integers(100))
                     command.wait(lambda report: report.barrier == command.barrier, 0, 1)
-                    assert_even(shards, command)
+                    assert_shards_in_sync(shards, command)
                     command.barrier = None
                 case 5:
                     moves += 1
@@ -96,11 +103,11 @@ def test_counts_are_exact_after_any_schedule(seed: int, staleness: int) -> None:
     # that a push was applied; and one that some shards took from a former owner, and others from the next, is
     # counted by both. What was learned is exact all the same: see above.
     unknown = moves * 2 * (staleness + 1) * BATCH if loses_calls else 0
-    assert examples_known(command) >= expected - unknown
-    assert falls_back or examples_known(command) <= expected + unknown
+    assert reported_examples(command) >= expected - unknown
+    assert falls_back or reported_examples(command) <= expected + unknown
 
 
-def assert_even(shards: Shards, command: Command) -> None:
+def assert_shards_in_sync(shards: Shards, command: Command) -> None:
     """Nothing is under way, and all shards stand at the same positions."""
     before = [dict(process.shard.positions()) for process in shards.processes]
     assert not shards.wait_for_pushes(1, timeout_s=0.02)

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, cast
 import pytest
 
 from tests.e2e.plans import Job, plan_of
-from tests.worker.command import Command, opened, worker, working
-from tests.worker.counts import BATCH, assert_counted_once, examples_known, shards_of
+from tests.worker.command import Command, make_open_stream, running_workers, worker
+from tests.worker.counts import BATCH, assert_counted_once, reported_examples, shards_of
 from tests.worker.elsewhere import TIMEOUT_S, Shards
 from tests.worker.record_ids import ONE_ID, Ids
 from trilith.base.clock import SystemClock
 from trilith.base.errors import PositionGapError, ShardUnavailableError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job.opening.stream import open_stream, passes
+from trilith.job.opening.stream import iter_passes, open_stream
 from trilith.ps.shard.shard import Shard
 from trilith.worker.actor import WorkerActor
 from trilith.worker.metrics.progressive import ProgressiveMetrics
@@ -62,14 +62,14 @@ def test_single_worker_without_staleness_matches_single_process_training(kind: s
     plan = plan_of(Job(kind, shards=2, records=3_000, malformed_share=0.01, passes=2))
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
         run.run(threading.Event())
-        leaders = run.coordinator.job.leaders.all()
+        leaders = run.coordinator.job.leaders.by_shard()
         expected = [leaders[shard].instance.port.digest() for shard in sorted(leaders)]
         totals = run.metrics.totals()
 
     shards = Shards(plan.shards, rng())
     command = Command(shards)
     command.assign({0: plan.source.partitions()})
-    with working(command, worker_of(plan, command)):
+    with running_workers(command, worker_of(plan, command)):
         command.wait_for_phase("finished", 0)
     assert [process.shard.digest() for process in shards.processes] == expected
     state = command.state()
@@ -89,7 +89,9 @@ def test_barrier_aligns_shard_positions_and_blocks_pushes_until_released() -> No
 
     shards.at_push(20, lambda: younger.append(shards.processes[1].saved()))
     shards.at_push(40, stop_at_a_barrier)
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH), 1)):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH), 1)
+    ):
         command.wait(lambda report: report.barrier == 7 and report.phase == "held", 0)
         # While it stands still, a shard falls back: it is told what it lacks, and nothing beyond.
         reached = dict(shards.processes[0].shard.positions())
@@ -101,14 +103,16 @@ def test_barrier_aligns_shard_positions_and_blocks_pushes_until_released() -> No
         command.barrier = None
         command.wait_for_phase("finished", 0)
     assert_counted_once(shards, SOURCE)
-    assert examples_known(command) == 500
+    assert reported_examples(command) == 500
 
 
 def test_worker_keeps_its_last_assignment_while_the_coordinator_is_down() -> None:
     shards = shards_of(1)
     command = Command(shards)
     command.assign({0: "ab"})
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH), 1)):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH), 1)
+    ):
         assert shards.wait_for_pushes(1)
         command.silent = {0}
         with shards.pushed:
@@ -117,7 +121,7 @@ def test_worker_keeps_its_last_assignment_while_the_coordinator_is_down() -> Non
             )
         command.silent = set()
         command.wait_for_phase("finished", 0)
-    assert examples_known(command) == 500
+    assert reported_examples(command) == 500
 
 
 def test_finished_worker_replays_missing_records_to_a_reverted_shard() -> None:
@@ -125,7 +129,9 @@ def test_finished_worker_replays_missing_records_to_a_reverted_shard() -> None:
     command = Command(shards)
     command.assign({0: "ab"})
     young = shards.processes[0].saved()
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH), 2)):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH), 2)
+    ):
         command.wait_for_phase("finished", 0)
         shards.kill(0)
         command.wait_for_phase("waiting", 0)
@@ -135,7 +141,7 @@ def test_finished_worker_replays_missing_records_to_a_reverted_shard() -> None:
         command.assign({})
         command.wait(lambda report: report.generation is None and report.phase == "waiting", 0)
         command.stop = True
-    assert examples_known(command) == 500
+    assert reported_examples(command) == 500
 
 
 def test_unresponsive_shard_is_suspected_until_it_responds() -> None:
@@ -143,7 +149,9 @@ def test_unresponsive_shard_is_suspected_until_it_responds() -> None:
     command = Command(shards)
     command.assign({0: "ab"})
     shards.at_push(5, lambda: setattr(shards.processes[1], "loss", 2.0))
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH), 1)):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH), 1)
+    ):
         command.wait(lambda report: report.suspects == (1,), 0)
         shards.processes[1].loss = 0.0
         command.wait_for_phase("finished", 0)
@@ -170,7 +178,9 @@ def test_worker_waiting_for_a_connection_switches_to_the_new_leader() -> None:
         return connection
 
     shards.connect = connect_in_vain
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH), 1)):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH), 1)
+    ):
         assert waiting.wait(TIMEOUT_S)
         shards.replace(1)
         command.wait_for_phase("finished", 0)
@@ -181,7 +191,9 @@ def test_worker_reconnects_only_if_the_leader_changes() -> None:
     shards = shards_of(3)
     command = Command(shards)
     command.assign({0: "ab"})
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH), 1)):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH), 1)
+    ):
         assert shards.wait_for_pushes(9)
         shards.replace(1)
         command.wait_for_phase("finished", 0)
@@ -195,7 +207,9 @@ def test_source_failure_is_reported_after_earlier_records_are_trained_on() -> No
     shards = shards_of(1)
     command = Command(shards)
     command.assign({0: "b"})
-    with working(command, worker(0, command, ONE_ID, opened(torn, ONE_ID, BATCH), 2)):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(torn, ONE_ID, BATCH), 2)
+    ):
         command.wait_for_phase("failed", 0)
         assert "torn" in str(command.reports[0].error)
         assert shards.processes[0].shard.positions() == {"b": 200}
@@ -207,7 +221,7 @@ def test_source_failure_is_reported_after_earlier_records_are_trained_on() -> No
         command.wait_for_phase("finished", 0)
         assert command.reports[0].error is None
     assert_counted_once(shards, SOURCE)
-    assert examples_known(command) == 500
+    assert reported_examples(command) == 500
 
 
 def test_worker_fails_if_a_shard_keeps_reporting_a_position_gap(
@@ -223,7 +237,9 @@ def test_worker_fails_if_a_shard_keeps_reporting_a_position_gap(
     shards.processes[0].shard = Deaf(shards.specs[0])
     command = Command(shards)
     command.assign({0: "a"})
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH), 1)):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH), 1)
+    ):
         command.wait_for_phase("failed", 0)
         assert "does not start at this shard's position" in str(command.reports[0].error)
 
@@ -234,7 +250,9 @@ def test_unusable_assignment_fails_and_the_next_one_can_succeed() -> None:
     command.assign({0: "ab"})
     nonsense = cast("WorkerState", b"nonsense")
     command.assignments[0] = replace(command.assignments[0], state=nonsense)
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH))):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH))
+    ):
         command.wait_for_phase("failed", 0)
         command.assign({0: "ab"})
         command.wait_for_phase("finished", 0)
@@ -244,15 +262,17 @@ def test_skipped_ranges_are_excluded_and_records_are_not_counted_twice() -> None
     shards = shards_of(2)
     command = Command(shards)
     command.assign({0: "ab"}, {"a": ((10, 30),)})
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH), 1)):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH), 1)
+    ):
         command.wait_for_phase("finished", 0)
-        assert examples_known(command) == 480
+        assert reported_examples(command) == 480
         # All shards begin anew, and nobody who counts does.
         for number, spec in enumerate(shards.specs):
             shards.replace(number, Shard(spec).seal(0))
         command.assign({0: "ab"})
         command.wait_for_phase("finished", 0)
-    assert examples_known(command) == 480
+    assert reported_examples(command) == 480
     assert_counted_once(shards, SOURCE)
 
 
@@ -263,7 +283,7 @@ def test_reassigning_the_only_worker_does_not_change_its_counts() -> None:
     for is_interrupted in (False, True):
         command = Command(Shards(plan.shards, rng()))
         command.assign({0: plan.source.partitions()}, continues=True)
-        with working(command, worker_of(plan, command)):
+        with running_workers(command, worker_of(plan, command)):
             if is_interrupted:
                 assert command.shards.wait_for_pushes(10)
                 command.barrier = 1
@@ -281,14 +301,16 @@ def test_records_trained_by_a_dead_worker_do_not_block_reports() -> None:
     shards = shards_of(2)
     dead, command = Command(shards), Command(shards)
     dead.assign({0: "ab"})
-    with working(dead, worker(0, dead, ONE_ID, opened(SOURCE, ONE_ID, BATCH))):
+    with running_workers(dead, worker(0, dead, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH))):
         dead.wait_for_phase("finished", 0)
     command.generation = 1
     command.assign({0: "ab"})
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH))):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH))
+    ):
         command.wait_for_phase("finished", 0)
         assert command.reports[0].counted == {"a": 300, "b": 200}
-    assert examples_known(command) == 0
+    assert reported_examples(command) == 0
     assert_counted_once(shards, SOURCE)
 
 
@@ -298,7 +320,9 @@ def test_reports_continue_during_a_slow_batch() -> None:
     command.assign({0: "a"})
     ended = threading.Event()
     shards.at_push(1, lambda: ended.wait(TIMEOUT_S))
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH))):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH))
+    ):
         for _ in range(3):
             with command.heard:
                 command.reports.clear()
@@ -335,7 +359,9 @@ def test_worker_reports_training_despite_a_checkpoint_request_at_startup() -> No
         5,
         lambda: command.wait(lambda report: report.phase == "learning" and not report.suspects, 0),
     )
-    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH))):
+    with running_workers(
+        command, worker(0, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH))
+    ):
         command.wait_for_phase("finished", 0)
     assert command.reports[0].responded == 1
 
@@ -344,7 +370,7 @@ def test_actor_reports_its_identity_and_runs_until_stopped() -> None:
     shards = shards_of(1)
     command = Command(shards)
     command.assign({0: "ab"})
-    actor = WorkerActor(lambda: worker(4, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH)))
+    actor = WorkerActor(lambda: worker(4, command, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH)))
     assert not actor.hello().is_running
     actor.run()
     actor.run()
@@ -367,7 +393,7 @@ def test_actor_reports_the_error_of_a_failed_loop() -> None:
             raise RuntimeError(f"out of order: {report.worker}")
 
     broken = Broken(shards_of(1))
-    actor = WorkerActor(lambda: worker(0, broken, ONE_ID, opened(SOURCE, ONE_ID, BATCH)))
+    actor = WorkerActor(lambda: worker(0, broken, ONE_ID, make_open_stream(SOURCE, ONE_ID, BATCH)))
     actor.run()
     with pytest.raises(RuntimeError, match="out of order: 0"):
         actor.stay()
@@ -378,7 +404,7 @@ def read(plan: Plan, partitions: Sequence[str], *states: Positions) -> list[tupl
     """The spans of all batches, with the pass that each is of."""
     return [
         (number, span)
-        for number, stream in passes(plan, StreamRequest(partitions, states))
+        for number, stream in iter_passes(plan, StreamRequest(partitions, states))
         for batch in stream
         for span in batch.spans
     ]

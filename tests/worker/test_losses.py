@@ -22,11 +22,11 @@ from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
-from trilith.worker.example_learners import example_learner
+from trilith.worker.example_learners import create_example_learner
 from trilith.worker.learners import BatchLearner
-from trilith.worker.stages import Stages
+from trilith.worker.stages import StageTimer
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.preparation import prepare_batches
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64
@@ -64,17 +64,17 @@ def predicted(loss: str, grain: str, whole: MicroBatch) -> F64:
     ]
     table = TableSpec("embedding", 1, Kalman(fields=1))
     shard = Shard(ShardSpec("m", (table,), (*dense, DenseSpec(GAINS, (2, 2), Sgd()))))
-    client, stages = RoutingClient([shard]), Stages(ManualClock())
+    client, stages = RoutingClient([shard]), StageTimer(ManualClock())
     learner = (
         BatchLearner(model, client, 0, stages)
         if grain == "batch"
-        else example_learner(model, layout, client, 0, stages)
+        else create_example_learner(model, layout, client, 0, stages)
     )
     examples = ExampleSpec(
         FEATURES, LabelSpec("label", loss=LOSSES[loss]), EventTimeSpec("ts", "us")
     )
     sums = np.zeros((2, 3))
-    for batch in prepare([whole], examples, ManualClock(0), lambda _: BATCH):
+    for batch in prepare_batches([whole], examples, ManualClock(0), lambda _: BATCH):
         found = learn(learner, batch, layout).probabilities
         assert found is not None
         if batch.records.begin > whole.end // 2:
@@ -99,7 +99,7 @@ def test_plain_loss_recovers_the_observed_rate(grain: str) -> None:
     )
 
 
-def amounts(seed: int, scale: float) -> tuple[MicroBatch, F64]:
+def numeric_label_stream(seed: int, scale: float) -> tuple[MicroBatch, F64]:
     """Items with means that differ by a factor of 8; a third of the labels are 0, and some ten times the mean."""
     rng = np.random.default_rng(seed)
     means = scale * np.array([0.5, 1.0, 4.0])
@@ -117,7 +117,7 @@ def amounts(seed: int, scale: float) -> tuple[MicroBatch, F64]:
     ],
 )
 def test_expected_amounts_are_learned_at_any_scale(loss: str, scale: float, grain: str) -> None:
-    stream, means = amounts(7, scale)
+    stream, means = numeric_label_stream(7, scale)
     found = predicted(loss, grain, stream)
     np.testing.assert_allclose(found, means, rtol=0.2, atol=0.1 * scale)
 

@@ -49,13 +49,13 @@ def state_of(seed: int) -> WorkerState:
     )
 
 
-def plain(state: WorkerState | None) -> tuple[object, ...]:
+def comparable_state(state: WorkerState | None) -> tuple[object, ...]:
     """All that a state says; metrics by their figures."""
     assert state is not None
     metrics = ProgressiveMetrics.from_dict(state.metrics, SPEC)
     return (
         metrics.totals(),
-        metrics.groups("g"),
+        metrics.metrics_by_group("g"),
         state.quarantine,
         state.positions,
         state.examples,
@@ -72,11 +72,11 @@ def plain(state: WorkerState | None) -> tuple[object, ...]:
 def test_merging_does_not_depend_on_order_or_grouping(seeds: list[int]) -> None:
     states = [state_of(seed) for seed in seeds]
     one, two, three = states
-    whole = plain(merge_states(states))
+    whole = comparable_state(merge_states(states))
     for order in permutations(states):
-        assert plain(merge_states(order)) == whole
-    assert plain(merge_states([merged(one, two), three])) == whole
-    assert plain(merge_states([one, merged(two, three)])) == whole
+        assert comparable_state(merge_states(order)) == whole
+    assert comparable_state(merge_states([merged(one, two), three])) == whole
+    assert comparable_state(merge_states([one, merged(two, three)])) == whole
 
 
 def merged(*states: WorkerState) -> WorkerState:
@@ -104,7 +104,7 @@ def test_merged_states_of_stream_parts_equal_the_whole_stream(seed: int, cut: in
     for metrics, at in zip(parts, (slice(None), slice(0, cut), slice(cut, None)), strict=True):
         metrics.update(arrays[0][at], arrays[1][at], ts[at], {"g": names[at]})
     whole, *halves = [WorkerState(part.to_dict()) for part in parts]
-    assert plain(merge_states(halves)) == plain(whole)
+    assert comparable_state(merge_states(halves)) == comparable_state(whole)
 
 
 def test_merged_state_uses_the_settings_of_the_last_state() -> None:

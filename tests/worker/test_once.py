@@ -13,12 +13,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.ps.net.served import ConcurrentShard, remote, serve
-from tests.worker.command import opened
+from tests.worker.command import make_open_stream
 from tests.worker.learning import SECOND_US, TABLE, LonelyWorker
 from tests.worker.record_ids import COUNT, ONE_ID, TIMED_ID, identity
 from tests.worker.streams import ListSource
 from trilith.base.errors import ShardUnavailableError
-from trilith.ingest.sources.passes import name_in_source
+from trilith.ingest.sources.passes import strip_pass_suffix
 from trilith.ingest.stream.events import EventChunk
 from trilith.model.models.registry import build_model
 from trilith.ps.shard.shard import Shard, ShardSpec
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 DAY_S = 86_400
-UNIQUE = UniqueEvents("event", DAY_S, name_in_source=name_in_source)
+UNIQUE = UniqueEvents("event", DAY_S, name_in_source=strip_pass_suffix)
 
 
 @dataclass
@@ -88,7 +88,7 @@ def new_shard(number: int = 0, base: Block | None = None, ttl_s: int | None = DA
     return shard
 
 
-def saved(shard: Shard) -> Block:
+def seal_and_export(shard: Shard) -> Block:
     shard.seal(0)
     return shard.export(0)
 
@@ -117,11 +117,11 @@ def learn(
         staleness=staleness,
     )
     with suppress(ShardUnavailableError):
-        worker.read(opened(source, examples, batch_size, passes, unique))
+        worker.read(make_open_stream(source, examples, batch_size, passes, unique))
     return worker
 
 
-def counted(shards: Sequence[Shard]) -> dict[int, float]:
+def training_counts(shards: Sequence[Shard]) -> dict[int, float]:
     """How often each event was learned from."""
     rows = [shard.table(TABLE).export() for shard in shards]
     fids = np.concatenate([delta.fids for delta in rows]) & np.uint64((1 << 48) - 1)
@@ -170,7 +170,7 @@ def test_duplicate_event_is_trained_on_once_despite_crashes_and_rollbacks(
     source = Delivered(SIZES, [5, 11], bad, again=again)
     held = [new_shard(number) for number in range(shards)]
     for number, life in enumerate(schedule):
-        bases = [saved(shard) for shard in held]
+        bases = [seal_and_export(shard) for shard in held]
         for shard, pushes in zip(held, life.pushes, strict=False):
             shard.pushes_left = pushes
         learn(
@@ -178,11 +178,13 @@ def test_duplicate_event_is_trained_on_once_despite_crashes_and_rollbacks(
             staleness=life.staleness,
         )  # fmt: skip
         held = [
-            new_shard(number, bases[number] if number in life.younger else saved(held[number]))
+            new_shard(
+                number, bases[number] if number in life.younger else seal_and_export(held[number])
+            )
             for number in range(shards)
         ]
     learn(held, source, 7, examples=examples, generation=len(schedule), passes=passes)
-    assert counted(held) == {
+    assert training_counts(held) == {
         source.event(name, offset): float(passes)
         for name, size in SIZES.items()
         for offset in range(size)
@@ -204,7 +206,7 @@ def test_event_without_an_id_is_trained_on() -> None:
     source = Delivered({"a": 20}, again=again, unnamed=frozenset(range(3, 10)))
     shard = new_shard()
     assert learn([shard], source, 4).ledger.counters.repeated == 2
-    assert counted([shard])[identity("a", 0)] == 8
+    assert training_counts([shard])[identity("a", 0)] == 8
 
 
 def test_event_id_is_remembered_for_the_deduplication_window() -> None:
@@ -240,4 +242,4 @@ def test_deduplication_works_with_remote_shards() -> None:
             for handle in handles:
                 handle.close()
         assert (ledger.examples, ledger.counters.repeated) == (95, 5)
-        assert set(counted(held).values()) == {1.0}
+        assert set(training_counts(held).values()) == {1.0}

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.more import more
+from tests.more import extra_cases
 from tests.worker.elsewhere import TIMEOUT_S, Shards
 from tests.worker.learning import (
     FEATURES,
@@ -17,15 +17,15 @@ from tests.worker.learning import (
     batch_learner,
     learn,
     make_model,
+    make_ready,
     prepared,
-    ready,
     records,
-    unusable,
+    reject_all,
 )
 from tests.worker.learning import make_shard as learning_shard
 from trilith.base.clock import SystemClock
 from trilith.base.errors import ShardUnavailableError
-from trilith.job.model_spec import spread
+from trilith.job.model_spec import redistribute_shards
 from trilith.model.models.counting import Counting
 from trilith.model.models.registry import build_model
 from trilith.ps.client import RoutingClient
@@ -35,8 +35,8 @@ from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.worker.learners import BatchLearner
 from trilith.worker.pipeline import PipelinedLearner
-from trilith.worker.stages import Stages
-from trilith.worker.stream.micro_batch import joined
+from trilith.worker.stages import StageTimer
+from trilith.worker.stream.micro_batch import concat_micro_batches
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -44,25 +44,25 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.batch import Gradients, Inputs
     from trilith.model.model import Model
-    from trilith.worker.learners import Learner, Outcome
+    from trilith.worker.learners import BatchOutcome, Learner
     from trilith.worker.stream.micro_batch import MicroBatch
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 pytestmark = pytest.mark.system
 
 COUNT = TableSpec(TABLE, 1, Sgd(1.0), capacity_rows=1_000)
 
 
-def stream(batches: int, size: int = 20) -> list[Prepared]:
+def stream(batches: int, size: int = 20) -> list[PreparedBatch]:
     """With an empty batch and a ruled-out one in the middle."""
     found = [records(n * size, (n + 1) * size) for n in range(batches)]
-    found[batches // 2] = unusable(found[batches // 2])
+    found[batches // 2] = reject_all(found[batches // 2])
     return prepared(*found)
 
 
 def learner_of(model: Model, client: RoutingClient, staleness: int, generation: int = 0) -> Learner:
     """The learner that a worker takes for this staleness."""
-    stages = Stages(SystemClock())
+    stages = StageTimer(SystemClock())
     if staleness == 0:
         return BatchLearner(model, client, generation, stages)
     return PipelinedLearner(
@@ -70,21 +70,21 @@ def learner_of(model: Model, client: RoutingClient, staleness: int, generation: 
     )
 
 
-def run(learner: Learner, batches: Sequence[Prepared]) -> list[Outcome]:
+def run(learner: Learner, batches: Sequence[PreparedBatch]) -> list[BatchOutcome]:
     """All of it, as far ahead as it allows."""
-    outcomes: list[Outcome] = []
+    outcomes: list[BatchOutcome] = []
     left = list(batches)
     try:
         while left or learner.has_next:
             while left and not learner.is_full:
-                learner.offer(ready(left.pop(0)))
-            learner.advance()
+                learner.enqueue(make_ready(left.pop(0)))
+            learner.train_next()
             outcomes += learner.collect()
-        learner.land()
+        learner.flush()
         outcomes += learner.collect()
     finally:
         learner.close()
-    assert learner.sweep(TIMEOUT_S)
+    assert learner.wait_closed(TIMEOUT_S)
     return outcomes
 
 
@@ -104,12 +104,12 @@ def test_pipeline_with_one_batch_in_flight_equals_the_batch_learner(kind: str, n
         DenseSpec(name, s.shape, AdaGrad(0.1), s.init_scale)
         for name, s in shape.dense_shapes().items()
     )
-    specs = spread([ShardSpec("m", (table,), dense)], number)
+    specs = redistribute_shards([ShardSpec("m", (table,), dense)], number)
     plain_shards, two = [Shard(spec) for spec in specs], [Shard(spec) for spec in specs]
     batches = stream(12)
     plain = batch_learner(make(), plain_shards, generation=3)
     with PipelinedLearner(
-        make(), RoutingClient(two), staleness=2, generation=3, stages=Stages(SystemClock())
+        make(), RoutingClient(two), staleness=2, generation=3, stages=StageTimer(SystemClock())
     ) as pipelined:
         for batch in batches:
             expected, learned = learn(plain, batch), learn(pipelined, batch)
@@ -178,7 +178,7 @@ def test_rows_are_never_staler_than_allowed(staleness: int, number: int) -> None
     shards.close()
 
 
-def mixed(number: int, size: int = 20) -> MicroBatch:
+def mixed_partition_batch(number: int, size: int = 20) -> MicroBatch:
     """Batch `number` of a stream in which partition q begins at the third batch, and r at the fifth."""
     parts, place = [], number * size
     for name, first in (("p", 0), ("q", 3), ("r", 5)):
@@ -188,7 +188,7 @@ def mixed(number: int, size: int = 20) -> MicroBatch:
             at = place + own.places - begin
             parts.append(replace(own, begin=place, end=place + size, places=at))
             place += size
-    return joined(parts)
+    return concat_micro_batches(parts)
 
 
 @pytest.mark.parametrize("staleness", [0, 1, 3])
@@ -203,7 +203,7 @@ def test_first_push_of_a_partition_is_acknowledged_before_the_second(staleness: 
         return real(*args, **kwargs)
 
     client.begin_push = recorded  # type: ignore[method-assign]
-    batches = prepared(*[mixed(number) for number in range(9)])
+    batches = prepared(*[mixed_partition_batch(number) for number in range(9)])
     outcomes = run(learner_of(Counting(FEATURES.layout), client, staleness), batches)
     assert [outcome.prepared for outcome in outcomes] == batches
     for first in (0, 3, 5):
@@ -289,7 +289,7 @@ def test_pipeline_drops_exactly_the_same_non_finite_batches(staleness: int, numb
     ("seed", "staleness"),
     [
         *((seed, (0, 1, 3)[seed % 3]) for seed in range(6)),
-        *more((seed, staleness) for seed in range(6, 12) for staleness in (0, 1, 3)),
+        *extra_cases((seed, staleness) for seed in range(6, 12) for staleness in (0, 1, 3)),
     ],
 )
 def test_any_failure_is_raised_and_acknowledged_pushes_are_tracked(
@@ -301,14 +301,14 @@ def test_any_failure_is_raised_and_acknowledged_pushes_are_tracked(
     left = prepared(*[records(n * 20, (n + 1) * 20) for n in range(60)])
     total = [*left]
     learner = learner_of(Counting(FEATURES.layout), Watching(shards), staleness)
-    known: list[Outcome] = []
+    known: list[BatchOutcome] = []
     fails_after = int(rng.integers(40))
 
     def learn_on() -> None:
         while left:
             while left and not learner.is_full:
-                learner.offer(ready(left.pop(0)))
-            learner.advance()
+                learner.enqueue(make_ready(left.pop(0)))
+            learner.train_next()
             known.extend(learner.collect())
             for process in shards.processes:
                 process.loss = 0.3 if len(known) >= fails_after else 0.0
@@ -316,7 +316,7 @@ def test_any_failure_is_raised_and_acknowledged_pushes_are_tracked(
     with pytest.raises(ShardUnavailableError):
         learn_on()
     settled, doubtful = learner.close()
-    assert learner.sweep(TIMEOUT_S)
+    assert learner.wait_closed(TIMEOUT_S)
     known += settled
     assert [outcome.prepared for outcome in [*known, *doubtful]] == total[
         : len(known) + len(doubtful)
@@ -336,5 +336,5 @@ def test_a_pipeline_is_at_least_one_batch_ahead() -> None:
             client,
             staleness=0,
             generation=0,
-            stages=Stages(SystemClock()),
+            stages=StageTimer(SystemClock()),
         )

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     import pytest
 
 
-def bad(offset: int, reason: str = "bad", partition: str = "p") -> RejectedRecord:
+def rejected_record(offset: int, reason: str = "bad", partition: str = "p") -> RejectedRecord:
     return RejectedRecord(partition, offset, reason, f"récord {offset}")
 
 
@@ -30,7 +30,7 @@ def lines(path: Path) -> list[dict[str, object]]:
 def test_records_are_written_with_position_and_reason(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "dead.jsonl"
     quarantine = Quarantine(path)
-    quarantine.add([bad(7), bad(3, "worse")])
+    quarantine.add([rejected_record(7), rejected_record(3, "worse")])
     quarantine.drop_batch((Span("p", 8, 16),), "gradient is not finite")
     assert lines(path) == [
         {"partition": "p", "offset": 3, "reason": "worse", "record": "récord 3"},
@@ -50,7 +50,9 @@ def test_replaying_any_span_counts_nothing_twice(rewinds: list[int]) -> None:
     quarantine = Quarantine()
     for rewind in [0, *rewinds]:
         for offset in range(rewind, 30, 3):
-            quarantine.add([bad(i) for i in range(offset, min(offset + 3, 30)) if i % 2])
+            quarantine.add(
+                [rejected_record(i) for i in range(offset, min(offset + 3, 30)) if i % 2]
+            )
             quarantine.drop_batch((Span("p", offset, min(offset + 3, 30)),), "dropped")
     assert quarantine.records == 15
     assert quarantine.dropped_positions == 30
@@ -72,20 +74,20 @@ def test_a_batch_of_several_partitions_is_one_line_and_counted_once(tmp_path: Pa
 
 def test_partitions_are_counted_separately() -> None:
     quarantine = Quarantine()
-    assert quarantine.add([bad(5), bad(5, partition="q")]) == 2
-    assert quarantine.add([bad(5), bad(4, partition="q")]) == 0
+    assert quarantine.add([rejected_record(5), rejected_record(5, partition="q")]) == 2
+    assert quarantine.add([rejected_record(5), rejected_record(4, partition="q")]) == 0
 
 
 def test_a_restart_continues_the_file(tmp_path: Path) -> None:
     path = tmp_path / "dead.jsonl"
     first = Quarantine(path)
-    first.add([bad(1), bad(2, "worse")])
+    first.add([rejected_record(1), rejected_record(2, "worse")])
     first.drop_batch((Span("p", 3, 6),), "dropped")
     with path.open("ab") as file:
         file.write(b'{"partition": "p", "off')  # torn by a crash
     second = Quarantine(path)
     assert (second.records, second.dropped_positions, second.reasons) == (2, 3, first.reasons)
-    assert second.add([bad(1), bad(2), bad(9)]) == 1
+    assert second.add([rejected_record(1), rejected_record(2), rejected_record(9)]) == 1
     assert not second.drop_batch((Span("p", 3, 6),), "dropped")
     texts = path.read_text("utf-8").splitlines()
     assert len(texts) == 5
@@ -96,7 +98,7 @@ def test_the_file_never_exceeds_its_bound_and_counting_continues(tmp_path: Path)
     path = tmp_path / "dead.jsonl"
     quarantine = Quarantine(path, max_bytes=200)
     for offset in range(20):
-        quarantine.add([bad(offset)])
+        quarantine.add([rejected_record(offset)])
     assert 0 < path.stat().st_size <= 200
     assert quarantine.records == 20
     assert quarantine.unwritten == 20 - len(lines(path))
@@ -107,8 +109,8 @@ def test_disk_failure_is_logged_once_and_is_not_fatal(
 ) -> None:
     (tmp_path / "file").write_text("in the way")
     quarantine = Quarantine(tmp_path / "file" / "dead.jsonl")
-    quarantine.add([bad(1)])
-    quarantine.add([bad(2)])
+    quarantine.add([rejected_record(1)])
+    quarantine.add([rejected_record(2)])
     assert (quarantine.records, quarantine.unwritten) == (2, 2)
     assert quarantine.write_errors == 2
     assert len([r for r in caplog.records if "Free some disk space" in r.getMessage()]) == 1
@@ -116,7 +118,7 @@ def test_disk_failure_is_logged_once_and_is_not_fatal(
 
 def test_the_number_of_reasons_is_bounded() -> None:
     quarantine = Quarantine()
-    quarantine.add([bad(i, f"reason {i}") for i in range(1_000)])
+    quarantine.add([rejected_record(i, f"reason {i}") for i in range(1_000)])
     assert len(quarantine.reasons) == 201
     assert quarantine.reasons[OTHER_REASONS] == 800
 
@@ -124,19 +126,19 @@ def test_the_number_of_reasons_is_bounded() -> None:
 def test_rollback_recounts_records_without_writing_duplicates(tmp_path: Path) -> None:
     path = tmp_path / "dead.jsonl"
     quarantine = Quarantine(path)
-    quarantine.add([bad(1), bad(2, "worse")])
+    quarantine.add([rejected_record(1), rejected_record(2, "worse")])
     early = quarantine.state
-    quarantine.add([bad(5)])
+    quarantine.add([rejected_record(5)])
     quarantine.drop_batch((Span("p", 6, 9),), "dropped")
     late = quarantine.state
     before = path.read_bytes()
     quarantine.restore(early)
     assert quarantine.state == early
-    assert quarantine.add([bad(2), bad(5)]) == 1
+    assert quarantine.add([rejected_record(2), rejected_record(5)]) == 1
     assert quarantine.drop_batch((Span("p", 6, 9),), "dropped")
     assert quarantine.state == late
     assert path.read_bytes() == before
-    quarantine.add([bad(9)])
+    quarantine.add([rejected_record(9)])
     assert lines(path)[-1]["offset"] == 9
 
 
@@ -157,7 +159,7 @@ def test_every_record_is_counted_and_written_once_despite_any_crash(
             for offset in range(at, max(die_at, save_at)):
                 if offset == save_at:
                     saved, at = quarantine.state, offset
-                quarantine.add([bad(offset)] if offset in offsets else [])
+                quarantine.add([rejected_record(offset)] if offset in offsets else [])
             if save_at == 40:
                 saved = quarantine.state
         assert (saved.records, saved.reasons) == (
@@ -168,10 +170,13 @@ def test_every_record_is_counted_and_written_once_despite_any_crash(
 
 def test_a_restored_state_overrides_the_file(tmp_path: Path) -> None:
     path = tmp_path / "dead.jsonl"
-    Quarantine(path).add([bad(1), bad(2), bad(3)])
+    Quarantine(path).add([rejected_record(1), rejected_record(2), rejected_record(3)])
     fresh = Quarantine(path)
     assert fresh.records == 3
     fresh.restore(QuarantineState(records=1, reasons={"bad": 1}, counted_upto={"p": 2}))
-    assert fresh.add([bad(1), bad(2), bad(3), bad(4)]) == 3
+    assert (
+        fresh.add([rejected_record(1), rejected_record(2), rejected_record(3), rejected_record(4)])
+        == 3
+    )
     assert (fresh.records, fresh.reasons) == (4, {"bad": 4})
     assert [line["offset"] for line in lines(path)] == [1, 2, 3, 4]

@@ -12,8 +12,8 @@ def test_a_rate_covers_the_last_five_seconds() -> None:
     rates = []
     for count, now_s in ((1_000, 0.0), (10, 1.0), (30, 2.0), (0, 2.0), (5, 100.0), (5, 102.5)):
         rate.add(count, now_s)
-        rates.append(rate.per_s)
-    assert RecentRate().per_s is None
+        rates.append(rate.per_second)
+    assert RecentRate().per_second is None
     assert rates == [None, 10.0, 20.0, 20.0, None, 2.0]
 
 
@@ -27,4 +27,4 @@ def test_a_rate_equals_a_sum_over_its_window() -> None:
         window = [entry for entry in added if now_s - entry[0] <= 5.0]
         if len(window) > 1:
             expected = sum(n for _, n in window[1:]) / (now_s - window[0][0])
-            assert rate.per_s == pytest.approx(expected)
+            assert rate.per_second == pytest.approx(expected)

@@ -26,12 +26,12 @@ from tests.worker.test_served import plan_of
 from trilith.api.loop import Loop
 from trilith.cli.admin.status_screen import status_panel
 from trilith.cli.outcome import outcome_table
-from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
+from trilith.cluster.coordinator.stream_state import restore_metrics, summarize_metrics
 from trilith.cluster.status_page.metrics import JobMetrics
-from trilith.ingest.arrow import where
-from trilith.ingest.joiner.outputs import partitions_of
+from trilith.ingest.arrow import filter_rows
+from trilith.ingest.joiner.outputs import choose_output_partitions
 from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
-from trilith.tools.report.outcome import outcome
+from trilith.tools.report.outcome import run_results
 from trilith.tools.report.run import Run
 from trilith.tools.report.run_page import run_page
 from trilith.worker.merging import merge_states
@@ -102,10 +102,15 @@ def test_two_workers_that_restart_count_each_item_and_click_once(tmp_path, keys)
         WAIT: np.where(request < 19, request, np.nan),
     }
     examples = joined(tmp_path, log_of(request[:, None] + np.arange(3), clicks, **logged))
-    parts = {f"p{n}": where(examples, partitions_of(examples, 2, "") == n) for n in range(2)}
+    parts = {
+        f"p{n}": filter_rows(examples, choose_output_partitions(examples, 2, "") == n)
+        for n in range(2)
+    }
     saved = merge_states([state_after(plan, *part, 0, 700) for part in parts.items()])
     later = [state_after(plan, *part, 400, 10**6, saved) for part in parts.items()]
-    found = metrics_of(merge_states([saved, *later]), plan.train.metrics).earnings.reach.metrics()
+    found = restore_metrics(
+        merge_states([saved, *later]), plan.train.metrics
+    ).earnings.reach.metrics()
     assert found == {
         "loop_catalog_items": 2_006,
         "loop_coverage": 1_002 / 2_006,
@@ -125,7 +130,10 @@ def test_expired_items_leave_the_coverage_also_when_workers_merge(tmp_path):
     states = [state_after(plan, f"p{n}", log, 0, N) for n, log in enumerate(logs)]
     assert states[0].metrics["spec"]["loop"] == [*plan.train.metrics.loop[:5]]  # as released
     for state, expected in ((states[0], 0.4), (merge_states(states), 0.3)):
-        assert summary_of(metrics_of(state, plan.train.metrics))["loop_coverage"] == expected
+        assert (
+            summarize_metrics(restore_metrics(state, plan.train.metrics))["loop_coverage"]
+            == expected
+        )
     assert earnings_of(*logs).metrics()["loop_coverage"] == 1
 
 
@@ -169,8 +177,8 @@ def test_unusual_values_give_finite_metrics(name, values):
 def test_every_display_shows_the_metrics():
     metrics, job = small_metrics(), job_at(900.0, np.random.default_rng(1))
     progress = RunProgress(loop=metrics.earnings.metrics())
-    job = replace(job, status=replace(job.status, metrics=summary_of(metrics)))
-    found = outcome("shop", progress, metrics, None)
+    job = replace(job, status=replace(job.status, metrics=summarize_metrics(metrics)))
+    found = run_results("shop", progress, metrics, None)
     assert {name: found[name] for name in EXPECTED} == pytest.approx(EXPECTED)
     for shown, row in (
         (status_panel(job.status), "own items 3 2 0.6667"),

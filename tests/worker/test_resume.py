@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.worker.command import opened
+from tests.worker.command import make_open_stream
 from tests.worker.learning import EXAMPLES, FEATURES, TABLE, LonelyWorker, records
 from tests.worker.record_ids import COUNT, ONE_ID, TIMED_ID, Ids, identity
 from trilith.base.clock import ManualClock
@@ -24,7 +24,7 @@ from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 from trilith.worker.metrics.progressive import MetricsSpec
-from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.skip_ranges import drop_skipped
 
 if TYPE_CHECKING:
@@ -82,12 +82,12 @@ def new_shard(number: int, base: Block | None = None) -> Dying:
     return shard
 
 
-def saved(shard: Shard) -> Block:
+def seal_and_export(shard: Shard) -> Block:
     shard.seal(0)
     return shard.export(0)
 
 
-def live(
+def run_until_death(
     life: Life,
     number: int,
     shards: list[Dying],
@@ -114,7 +114,7 @@ def live(
             shard.unreachable = worker.stream.batches == life.batches
 
     with suppress(ShardUnavailableError):
-        worker.read(opened(source, examples, life.batch_size, passes), cut_off)
+        worker.read(make_open_stream(source, examples, life.batch_size, passes), cut_off)
 
 
 @given(
@@ -137,13 +137,17 @@ def test_every_record_is_trained_on_once_despite_crashes_and_rollbacks(
     source = Ids(SIZES, [5, 11], bad)
     held = [new_shard(number) for number in range(shards)]
     for number, life in enumerate(schedule):
-        bases = [saved(shard) for shard in held]
-        live(life, number, held, source, examples, skips, passes)
+        bases = [seal_and_export(shard) for shard in held]
+        run_until_death(life, number, held, source, examples, skips, passes)
         held = [
-            new_shard(number, bases[number] if number in life.younger else saved(held[number]))
+            new_shard(
+                number, bases[number] if number in life.younger else seal_and_export(held[number])
+            )
             for number in range(shards)
         ]
-    live(Life(7, -1, 0, frozenset()), len(schedule), held, source, examples, skips, passes)
+    run_until_death(
+        Life(7, -1, 0, frozenset()), len(schedule), held, source, examples, skips, passes
+    )
 
     out = {name: {o for b, e in ranges for o in range(b, e)} for name, ranges in skips.items()}
     expected = {
@@ -194,7 +198,7 @@ def test_fully_skipped_batch_only_advances_the_position(kind: str) -> None:
     )
     stream = [records(0, 20), records(20, 40), records(40, 60)]
     learned = []
-    for batch in prepare(drop_skipped(stream, {"p": ((20, 40),)}), EXAMPLES, ManualClock()):
+    for batch in prepare_batches(drop_skipped(stream, {"p": ((20, 40),)}), EXAMPLES, ManualClock()):
         before = shard.export(0)
         learned.append(worker.learn(batch))
         end = 20 * len(learned)

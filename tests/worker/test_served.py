@@ -11,10 +11,10 @@ import pytest
 from tests.conditions import until
 from trilith.api.loop import Loop
 from trilith.base.clock import SystemClock
-from trilith.cluster.coordinator.stream_state import summary_of
+from trilith.cluster.coordinator.stream_state import summarize_metrics
 from trilith.job import load_job
 from trilith.job.opening.served import served_scores
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.stream import Span
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.heads import metrics_by_label, new_metrics
@@ -22,7 +22,7 @@ from trilith.worker.metrics.verdict import describe_served
 from trilith.worker.quarantine import Quarantine
 from trilith.worker.step import BatchResult
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.preparation import prepare_batches
 
 ITEM = {"name": "item", "kind": "categorical"}
 NAN = float("nan")
@@ -41,7 +41,7 @@ def plan_of(folder, **keys):
     } | keys
     (folder / "events/examples").mkdir(parents=True, exist_ok=True)
     (folder / "job.yaml").write_text(json.dumps({k: v for k, v in job.items() if v is not None}))
-    return resolve(load_job(folder / "job.yaml"), follow=True)
+    return resolve_plan(load_job(folder / "job.yaml"), follow=True)
 
 
 def records_of(**logged):
@@ -54,8 +54,10 @@ def metrics_of(plan, records, frozen=None):
     """Account for four examples, for which the model predicts 0.5 at training time."""
     ledger = Ledger(new_metrics(plan.train.metrics), Quarantine(None), frozen=frozen)
     raw = MicroBatch(0, 4, ("p",), (0,), None, np.arange(4), records, np.full(4, 10**15))
-    [prepared] = prepare([raw], plan.examples, SystemClock())
-    ledger.account(prepared, BatchResult(np.full(prepared.batch.labels.shape, 0.5, np.float32)))
+    [prepared] = prepare_batches([raw], plan.examples, SystemClock())
+    ledger.record_outcome(
+        prepared, BatchResult(np.full(prepared.batch.labels.shape, 0.5, np.float32))
+    )
     restored, merged = (new_metrics(plan.train.metrics) for _ in range(2))
     restored.restore(ledger.state().metrics)
     merged.merge(restored)
@@ -112,7 +114,7 @@ def test_a_run_to_the_end_of_the_examples_measures_its_own_model(tmp_path):
 
 
 class FrozenModel:
-    def ask(self, batch):
+    def predict_sample(self, batch):
         return np.arange(batch.size), np.full(batch.size, 0.5, np.float32)
 
 
@@ -120,7 +122,7 @@ def test_model_comparisons_use_training_time_predictions(tmp_path):
     records = records_of(score=[0.1, 0.9, 0.1, None])
     metrics = metrics_of(plan_of(tmp_path), records, FrozenModel())
     assert metrics.totals().log_loss == pytest.approx(-np.log([0.1, 0.1, 0.1, 0.5]).mean())
-    assert summary_of(metrics)["served_share"] == 0.75
+    assert summarize_metrics(metrics)["served_share"] == 0.75
     assert "3 of 4 examples" in describe_served(metrics)
     assert metrics.freshness().gain == 0
     [window] = metrics.windows_at_training()

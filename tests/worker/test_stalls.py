@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.worker.command import Command, opened, worker, working
+from tests.worker.command import Command, make_open_stream, running_workers, worker
 from tests.worker.counts import BATCH, shards_of
 from tests.worker.record_ids import ONE_ID, Ids
 from trilith.base.clock import ManualClock
@@ -44,7 +44,7 @@ class LiveIds(Ids):
         threading.Event().wait(timeout_s)
 
 
-def live() -> LiveIds:
+def live_source() -> LiveIds:
     source = LiveIds({"a": 4 * BATCH}, [BATCH])
     source.answers.set()
     return source
@@ -54,8 +54,10 @@ def live() -> LiveIds:
 def test_idle_stream_is_not_a_stall(staleness: int) -> None:
     clock, command = ManualClock(), Command(shards_of(2, seed=1))
     command.assign({0: "a"})
-    loop = worker(0, command, ONE_ID, opened(live(), ONE_ID, BATCH), staleness, clock=clock)
-    with working(command, loop):
+    loop = worker(
+        0, command, ONE_ID, make_open_stream(live_source(), ONE_ID, BATCH), staleness, clock=clock
+    )
+    with running_workers(command, loop):
         command.wait(lambda report: report.examples == 4 * BATCH, 0)
         for _ in range(3):
             clock.advance_s(NIGHT_S)
@@ -74,8 +76,10 @@ def test_hung_push_is_a_stall_until_it_completes(staleness: int) -> None:
         responded.wait()
 
     shards.at_push(3, hang)
-    loop = worker(0, command, ONE_ID, opened(live(), ONE_ID, BATCH), staleness, clock=clock)
-    with working(command, loop):
+    loop = worker(
+        0, command, ONE_ID, make_open_stream(live_source(), ONE_ID, BATCH), staleness, clock=clock
+    )
+    with running_workers(command, loop):
         try:
             hangs.wait()
             clock.advance_s(9.0)
@@ -86,10 +90,10 @@ def test_hung_push_is_a_stall_until_it_completes(staleness: int) -> None:
 
 
 def test_unresponsive_source_is_a_stall() -> None:
-    clock, command, source = ManualClock(), Command(shards_of(1, seed=1)), live()
+    clock, command, source = ManualClock(), Command(shards_of(1, seed=1)), live_source()
     command.assign({0: "a"})
-    loop = worker(0, command, ONE_ID, opened(source, ONE_ID, BATCH), clock=clock)
-    with working(command, loop):
+    loop = worker(0, command, ONE_ID, make_open_stream(source, ONE_ID, BATCH), clock=clock)
+    with running_workers(command, loop):
         command.wait(lambda report: report.examples == 4 * BATCH, 0)
         source.answers.clear()
         try:

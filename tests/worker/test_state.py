@@ -14,10 +14,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.worker.learning import EXAMPLES, SECOND_US, LonelyWorker, make_shard, records, spoilt
+from tests.worker.learning import (
+    EXAMPLES,
+    SECOND_US,
+    LonelyWorker,
+    make_shard,
+    records,
+    with_overflowing_inputs,
+)
 from tests.worker.streams import ListSource
 from trilith.base.clock import ManualClock
-from trilith.cluster.coordinator.stream_state import reset_metrics_notes
+from trilith.cluster.coordinator.stream_state import describe_metric_resets
 from trilith.ingest.stream.events import EventChunk
 from trilith.ps.stream import Span
 from trilith.worker.counters import TrainingCounters
@@ -25,7 +32,7 @@ from trilith.worker.errors import WorkerStateError
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.quarantine import Quarantine, QuarantineState
 from trilith.worker.state import _HEADER, WorkerState
-from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.skip_ranges import drop_skipped
 
@@ -83,8 +90,8 @@ def run(worker: LonelyWorker, begin: int, batch: int, batches: int) -> None:
     )
     stream = drop_skipped(reader.read(["p"], [{"p": begin}], place=begin), SKIPS)
     ahead = [
-        spoilt(batch) if (batch.records.places % 29 == 0).any() else batch
-        for batch in prepare(stream, EXAMPLES, ManualClock())
+        with_overflowing_inputs(batch) if (batch.records.places % 29 == 0).any() else batch
+        for batch in prepare_batches(stream, EXAMPLES, ManualClock())
     ]
     worker.learn(*ahead[:batches])
 
@@ -141,7 +148,7 @@ def test_changed_settings_reset_only_the_affected_metrics() -> None:
     worker = worker_on(make_shard())
     run(worker, 0, 10, 6)
     state, spec = worker.state, MetricsSpec(window_s=9, frozen_s=None)
-    assert reset_metrics_notes(state, spec) == ["metrics by window (window_s was 7, is 9)"]
+    assert describe_metric_resets(state, spec) == ["metrics by window (window_s was 7, is 9)"]
     other = LonelyWorker([make_shard()], metrics=spec, state=state).ledger
     assert other.metrics.totals() == worker.ledger.metrics.totals()
     assert other.examples == state.examples
@@ -152,7 +159,7 @@ def test_unreadable_metrics_are_reset_without_affecting_other_state() -> None:
     worker = worker_on(make_shard())
     run(worker, 0, 10, 6)
     state = replace(worker.state, metrics={"version": 99})
-    assert reset_metrics_notes(state, SPEC) == [
+    assert describe_metric_resets(state, SPEC) == [
         "all metrics (the metrics state has version 99, expected 2)"
     ]
     other = worker_on(make_shard(), state).ledger
@@ -160,7 +167,7 @@ def test_unreadable_metrics_are_reset_without_affecting_other_state() -> None:
     assert other.examples == state.examples
 
 
-def full() -> WorkerState:
+def full_state() -> WorkerState:
     return WorkerState(
         metrics=ProgressiveMetrics(SPEC).to_dict(),
         quarantine=QuarantineState(3, 1, 20, {"bad": 3}, {"p": 9}, {"p": 30}),
@@ -172,7 +179,7 @@ def full() -> WorkerState:
 
 
 def test_state_round_trips_through_bytes() -> None:
-    assert WorkerState.decode(full().encode()) == full()
+    assert WorkerState.decode(full_state().encode()) == full_state()
 
 
 def test_a_state_of_an_older_version_lacks_the_event_clock() -> None:
@@ -181,8 +188,10 @@ def test_a_state_of_an_older_version_lacks_the_event_clock() -> None:
         for name, value in fields(guard=None).items()
         if name not in ("late", "event_ts_us", "retimed")
     }
-    counters = replace(full().counters, late=0, retimed=0)
-    assert WorkerState.decode(packed(old)) == replace(full(), event_ts_us=0, counters=counters)
+    counters = replace(full_state().counters, late=0, retimed=0)
+    assert WorkerState.decode(packed(old)) == replace(
+        full_state(), event_ts_us=0, counters=counters
+    )
 
 
 def test_counters_are_stored_under_their_released_names() -> None:
@@ -204,7 +213,7 @@ def packed(found: object, *, length: int | None = None, version: int = 1) -> byt
 
 
 def fields(**changes: Any) -> dict[str, Any]:
-    whole: dict[str, Any] = msgpack.unpackb(zlib.decompress(full().encode()[_HEADER.size :]))
+    whole: dict[str, Any] = msgpack.unpackb(zlib.decompress(full_state().encode()[_HEADER.size :]))
     return {**whole, **changes}
 
 
@@ -213,8 +222,8 @@ def fields(**changes: Any) -> dict[str, Any]:
     [
         b"",
         b"x",
-        full().encode()[:-1],
-        full().encode() + b"x",
+        full_state().encode()[:-1],
+        full_state().encode() + b"x",
         packed(fields(), version=2),
         packed(fields(), length=10),
         packed(fields(), length=1 << 40),
@@ -239,14 +248,14 @@ def test_invalid_state_bytes_are_rejected(data: bytes) -> None:
 @given(st.integers(0, 10**6), st.integers(1, 255))
 def test_flipped_byte_is_detected_or_harmless(at: int, flip: int) -> None:
     """What zlib's checksum lets pass (the version) is told apart by itself; nothing else is raised."""
-    data = bytearray(full().encode())
+    data = bytearray(full_state().encode())
     data[at % len(data)] ^= flip
     with contextlib.suppress(WorkerStateError):
-        assert WorkerState.decode(bytes(data)) == full()
+        assert WorkerState.decode(bytes(data)) == full_state()
 
 
 def test_oversized_state_is_not_written() -> None:
-    huge = replace(full(), metrics={"total": bytes(65 << 20)})
+    huge = replace(full_state(), metrics={"total": bytes(65 << 20)})
     with pytest.raises(WorkerStateError, match="lower group_capacity"):
         huge.encode()
 

@@ -12,7 +12,7 @@ from trilith.ingest.errors import UnusableDataError
 from trilith.ingest.stream.events import RejectedRecord
 from trilith.model.features.rows import NOT_TEXT
 from trilith.worker.ledger import SPOILER
-from trilith.worker.usability import WINDOW_RECORDS, Usability, advice_for
+from trilith.worker.usability import WINDOW_RECORDS, UsabilityMonitor, advice_for
 
 LABEL = "label 'click' is not 0 and 1, -1 and 1, or true and false"
 
@@ -23,7 +23,9 @@ def rejected(
     return [RejectedRecord("p", i, reason, "", value) for i in range(count)]
 
 
-def refused(usability: Usability, *, has_ended: bool, has_learned: bool = True) -> bool:
+def fails_usability_check(
+    usability: UsabilityMonitor, *, has_ended: bool, has_learned: bool = True
+) -> bool:
     try:
         usability.check(has_ended=has_ended, has_learned=has_learned)
     except UnusableDataError:
@@ -38,16 +40,16 @@ def refused(usability: Usability, *, has_ended: bool, has_learned: bool = True) 
 def test_short_stream_is_judged_on_all_its_records_when_it_ends(
     records: int, unusable: int, is_rejected: bool
 ) -> None:
-    usability = Usability(0.2)
+    usability = UsabilityMonitor(0.2)
     usability.record(records, rejected(unusable))
-    assert not refused(usability, has_ended=False)
-    assert refused(usability, has_ended=True) == is_rejected
+    assert not fails_usability_check(usability, has_ended=False)
+    assert fails_usability_check(usability, has_ended=True) == is_rejected
 
 
 def test_stream_without_usable_records_is_rejected_at_any_length() -> None:
-    usability = Usability(0.2)
+    usability = UsabilityMonitor(0.2)
     usability.record(2, rejected(2))
-    assert refused(usability, has_ended=True, has_learned=False)
+    assert fails_usability_check(usability, has_ended=True, has_learned=False)
 
 
 @given(
@@ -57,7 +59,7 @@ def test_stream_without_usable_records_is_rejected_at_any_length() -> None:
 def test_running_stream_is_rejected_once_invalid_records_exceed_the_limit(
     batches: list[tuple[int, float]], max_share: float
 ) -> None:
-    usability = Usability(max_share)
+    usability = UsabilityMonitor(max_share)
     seen: list[tuple[int, int]] = []
     for records, share in batches:
         unusable = int(records * share)
@@ -68,11 +70,11 @@ def test_running_stream_is_rejected_once_invalid_records_exceed_the_limit(
             del seen[0]
         found = sum(bad for _, bad in seen)
         is_rejected = found > max_share * WINDOW_RECORDS and found >= 10
-        assert refused(usability, has_ended=False) == is_rejected
+        assert fails_usability_check(usability, has_ended=False) == is_rejected
 
 
 def test_rejection_reports_the_most_common_reason_its_value_and_the_setting() -> None:
-    usability = Usability(0.2)
+    usability = UsabilityMonitor(0.2)
     usability.record(
         600, [*rejected(90), *rejected(9, value="view"), *rejected(50, "NUL byte", None)]
     )
@@ -89,9 +91,9 @@ def test_rejection_reports_the_most_common_reason_its_value_and_the_setting() ->
 
 
 def test_nothing_is_rejected_without_a_limit() -> None:
-    usability = Usability(None)
+    usability = UsabilityMonitor(None)
     usability.record(1_000, rejected(1_000))
-    assert not refused(usability, has_ended=True, has_learned=False)
+    assert not fails_usability_check(usability, has_ended=True, has_learned=False)
 
 
 @pytest.mark.parametrize(

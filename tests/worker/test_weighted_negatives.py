@@ -45,6 +45,6 @@ def test_first_batch_predictions_do_not_depend_on_current_or_later_labels():
     sampling = NegativeSampling(0.1, "weight")
     labels = np.array([0, 1, 0, 1], np.float32)
     batch = Batch(4, {}, np.zeros((4, 0), np.float32), np.zeros(4, np.int64), labels)
-    batch = replace(batch, weights=sampling.counts(labels), sampling=sampling)
+    batch = replace(batch, weights=sampling.sampling_weights(labels), sampling=sampling)
     odds = np.exp(model.forward(Inputs(batch, {}, {}, dense)))
     np.testing.assert_allclose(odds, [1, 0.5 / 10.5, 1.5 / 10.5, 1.5 / 20.5], rtol=1e-5)

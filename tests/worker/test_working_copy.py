@@ -10,14 +10,14 @@ import pytest
 from tests.e2e.jobs import job_text
 from tests.model.pipelines import pipeline_of
 from tests.ps.net.served import ConcurrentShard, remote, serve
-from tests.worker.learning import FEATURES, TABLE, learn, prepared, ready, records, unusable
+from tests.worker.learning import FEATURES, TABLE, learn, make_ready, prepared, records, reject_all
 from trilith.base.clock import ManualClock
 from trilith.base.errors import NotLeadingError, ShapeError, StaleGenerationError, TableFullError
 from trilith.job import parse_job
 from trilith.job.model_spec import TrainedModel
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up_learner
-from trilith.model.features.flatten import flat_places, flatten
+from trilith.model.features.flatten import flat_lookup_indices, flatten_fids
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.loss import LOSSES
 from trilith.model.models import build_model
@@ -29,20 +29,22 @@ from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.server.concurrent_shard import ConcurrentShard as LockedShard
 from trilith.ps.server.concurrent_shard import ShardServerLimits
-from trilith.ps.shard.buckets import bucket_of, specs_by_shard
+from trilith.ps.shard.buckets import fid_buckets, specs_by_shard
 from trilith.ps.shard.shard import Shard, ShardSpec
-from trilith.ps.state.tables import keep_embeddings
-from trilith.ps.store.description import describe
+from trilith.ps.state.tables import ensure_embeddings
+from trilith.ps.store.description import describe_model
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 from trilith.ps.table.budget import MemoryBudget
-from trilith.worker.example_learners import example_learner
-from trilith.worker.stages import Stages
+from trilith.worker.example_learners import create_example_learner
+from trilith.worker.stages import StageTimer
 from trilith.worker.step import BatchState, Compensation
 
 LAYOUT = FEATURES.layout
 OPTIONS = {"logistic": {}, "fm": {"dim": 4}, "deepfm": {"dim": 4, "hidden": (8,)}}
-STREAM = prepared(*(records(at, at + 40) for at in range(0, 200, 40)), unusable(records(200, 210)))
+STREAM = prepared(
+    *(records(at, at + 40) for at in range(0, 200, 40)), reject_all(records(200, 210))
+)
 
 
 class Far:
@@ -69,8 +71,8 @@ class Setup:
         self.client = RoutingClient([*map(Far, self.shards)] if far else self.shards)
 
     def train(self, stream=STREAM, compensation=None):
-        stages = Stages(ManualClock())
-        learner = example_learner(
+        stages = StageTimer(ManualClock())
+        learner = create_example_learner(
             self.model, LAYOUT, self.client, 0, stages, compensation, self.specs
         )
         return [learn(learner, batch) for batch in stream]
@@ -150,14 +152,14 @@ def test_batch_may_exceed_the_id_limit_of_one_lookup():
 def test_floor_without_numeric_features_matches_on_local_and_remote_shards():
     features = [{"name": "user", "kind": "categorical", "column": "user_id"}]
     job = job_text(features=features, model={"kind": "logistic"}, train={"shards": 2})
-    plan, digests = resolve(parse_job(job)), []
+    plan, digests = resolve_plan(parse_job(job)), []
     layout = plan.examples.features.layout
     for handle in (Far, lambda shard: shard):
         shards = [Shard(spec) for spec in plan.shards]
-        client, stages = RoutingClient([*map(handle, shards)]), Stages(ManualClock())
+        client, stages = RoutingClient([*map(handle, shards)]), StageTimer(ManualClock())
         model = plan.make_model()
         warm_up_learner(
-            example_learner(model, layout, client, 0, stages, None, plan.shards), layout
+            create_example_learner(model, layout, client, 0, stages, None, plan.shards), layout
         )
         digests.append([shard.digest() for shard in shards])
     assert model.floors
@@ -175,13 +177,15 @@ def test_a_full_table_rejects_the_batch():
 @pytest.mark.parametrize("shards", [1, 2])
 def test_batch_is_rejected_if_its_ids_and_catalog_items_do_not_fit_together(shards, far):
     setup, fids = Setup(shards, far=far, capacity_rows=200), np.arange(1, 1_000, dtype=np.uint64)
-    of_first_shard = fids[bucket_of(fids) < 512][:190]
-    state = BatchState({TABLE: StateUpdate.keeping(of_first_shard)})
-    stages = Stages(ManualClock())
-    learner = example_learner(setup.model, LAYOUT, setup.client, 0, stages, None, setup.specs)
-    learner.offer(ready(STREAM[0])._replace(state=state))
+    of_first_shard = fids[fid_buckets(fids) < 512][:190]
+    state = BatchState({TABLE: StateUpdate.for_renewal(of_first_shard)})
+    stages = StageTimer(ManualClock())
+    learner = create_example_learner(
+        setup.model, LAYOUT, setup.client, 0, stages, None, setup.specs
+    )
+    learner.enqueue(make_ready(STREAM[0])._replace(state=state))
     with pytest.raises(TableFullError):
-        learner.advance()
+        learner.train_next()
     assert setup.digests() == Setup(shards, capacity_rows=200).digests()
 
 
@@ -209,7 +213,7 @@ def test_no_shard_is_trained_in_place_if_one_is_not_the_leader():
     held[0].lead(1, 0, None)
     handles = [*map(Far, setup.shards)]
     for handle, shard in zip(handles, held, strict=True):
-        handle.lent = shard.lent
+        handle.borrow = shard.borrow
     setup.client = RoutingClient(handles)
     with pytest.raises(NotLeadingError):
         setup.train()
@@ -221,8 +225,8 @@ def test_no_shard_is_trained_in_place_if_one_is_not_the_leader():
 def test_flat_places_map_unique_ids_back_to_example_ids(fields):
     batch, chosen = STREAM[0].batch, LAYOUT.fields[:fields]
     [lookup] = LookupBuilder(LAYOUT.tables).build(batch).values()
-    found = lookup.fids[flat_places(batch, chosen, lookup)]
-    np.testing.assert_array_equal(found, flatten(batch, chosen).fids)
+    found = lookup.fids[flat_lookup_indices(batch, chosen, lookup)]
+    np.testing.assert_array_equal(found, flatten_fids(batch, chosen).fids)
 
 
 def test_the_variance_of_labels_may_exceed_the_limit_of_gradients():
@@ -286,7 +290,7 @@ def test_merged_rows_equal_the_offset_plus_the_retained_share(width):
     table, rng = Table(spec), np.random.default_rng(0)
     for size in (1, 33, 500, 300):
         fids = rng.permutation(600)[:size].astype(np.uint64)
-        keep_embeddings(table, fids, 0)
+        ensure_embeddings(table, fids, 0)
         before = table.pull_with_state(fids)
         offsets, retentions = 1 + rng.random(before.shape, np.float32), rng.random(size, np.float32)
         table.push(RowGradients(fids, offsets, np.ones(size, np.uint32), retentions), now_s=0)
@@ -328,7 +332,7 @@ def test_eight_workers_do_not_overshoot(loss):
 
 
 def test_only_earlier_release_stores_use_per_batch_training_on_several_shards():
-    plan = resolve(parse_job(job_text(train={"shards": 2})))
+    plan = resolve_plan(parse_job(job_text(train={"shards": 2})))
     assert plan.mode.updates.value == "per example"
-    released = TrainedModel(replace(describe(plan.shards), recipe=None))
-    assert plan.fitted(released).mode.updates.value == "per batch"
+    released = TrainedModel(replace(describe_model(plan.shards), recipe=None))
+    assert plan.with_stored_model(released).mode.updates.value == "per batch"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from threadpoolctl import ThreadpoolController
 
-from trilith.model.models.recommender import Recommending
+from trilith.model.models.recommender import RecommenderCore
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.job.model_spec import ModelSpec
 
 
-class _Limit:
+class _SharedThreadLimit:
     """The limit applies to the whole process, so the last of its users removes it."""
 
     def __init__(self) -> None:
@@ -26,11 +26,11 @@ class _Limit:
         self._limiter: Any = None
 
     @contextmanager
-    def held(self) -> Iterator[None]:
+    def single_threaded(self) -> Iterator[None]:
         """Run BLAS on one thread for the duration of a `with` block."""
         with self._lock:
             if not self._users:
-                self._limiter = _thread_pools().limit(limits=1, user_api="blas")
+                self._limiter = _thread_pools().worker_limit(limits=1, user_api="blas")
             self._users += 1
         try:
             yield
@@ -41,12 +41,12 @@ class _Limit:
                     self._limiter.restore_original_limits()
 
 
-one_blas_thread = _Limit().held
+one_blas_thread = _SharedThreadLimit().single_threaded
 
 
-def blas_threads_for(plan: ModelSpec) -> AbstractContextManager[None]:
+def limit_blas_threads(plan: ModelSpec) -> AbstractContextManager[None]:
     """Limit a recommender, whose products are always small. Other jobs use the program's thread count."""
-    return one_blas_thread() if isinstance(plan.make_model(), Recommending) else nullcontext()
+    return one_blas_thread() if isinstance(plan.make_model(), RecommenderCore) else nullcontext()
 
 
 @cache

@@ -5,16 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from trilith.api.inferred_features import with_kinds
-from trilith.api.model_keys import job_of, require_keys
+from trilith.api.inferred_features import infer_kinds
+from trilith.api.model_keys import job_from_keys, require_keys
 from trilith.api.table_data import required_columns, with_window
 from trilith.ingest.errors import SourceSpecError
-from trilith.job.data_notes.notes import data_notes
-from trilith.job.opening.file import FORMATS, FileOfJob
-from trilith.job.planner import open_for_training, resolve
-from trilith.job.recipe.definition import definition_of
+from trilith.job.data_notes.notes import collect_data_warnings
+from trilith.job.opening.file import FORMATS, JobDataFile
+from trilith.job.planner import open_for_training, resolve_plan
+from trilith.job.recipe.definition import model_definition
 from trilith.job.schema.document import url_or_path
-from trilith.tools.init.sample import FormatOptions, sample_of
+from trilith.tools.init.sample import FormatOptions, sample_data
 from trilith.tools.scoring.records import ExampleReader
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class FileData:
         inferred: Keys = {}
         self._first: Any = None
         if given.get("format") in (None, *FORMATS):
-            sample = sample_of(path, FormatOptions(given.get("format"), **options))
+            sample = sample_data(path, FormatOptions(given.get("format"), **options))
             inferred, self._first = sample.source, sample.records
         self._section = {**inferred, **given, "path": path}
         self._keys, self._folder = keys, folder
@@ -45,11 +45,13 @@ class FileData:
     def keys_with_kinds(self, varies: Keys) -> Keys:
         first = self._first
         if first is None:
-            job = self._job({**self._keys, "features": [{"name": "item", "kind": "categorical"}]})
-            file = FileOfJob(job, self._section["path"])
+            job = self._load_job(
+                {**self._keys, "features": [{"name": "item", "kind": "categorical"}]}
+            )
+            file = JobDataFile(job, self._section["path"])
             first = next(file.reader(file.columns()).read(file.file, 0)).columns
         names = first.schema.names
-        keys = with_kinds(
+        keys = infer_kinds(
             self._keys,
             names,
             lambda name: first.column(name) if first.schema.get_all_field_indices(name) else None,
@@ -57,32 +59,34 @@ class FileData:
             are_texts=self._section["format"] not in ("parquet", "arrow", "jsonl"),
         )
         # Some formats imply the time.
-        time = definition_of(self._job(keys)).get("event_time")
+        time = model_definition(self._load_job(keys)).get("event_time")
         keys = keys if time is None else {**keys, "event_time": time}
         return with_window(keys, self._folder, first, first.num_rows)
 
     def plan(self, job: LoadedJob) -> Plan:
         """Return the plan of a job that reads these files. Raises JobFileError or SourceError."""
-        return resolve(self._job(job.document.root))
+        return resolve_plan(self._load_job(job.document.root))
 
     def source(self, job: LoadedJob, spec: ModelSpec) -> Source:
         """Return the files as a source."""
-        return open_for_training(self._job(job.document.root), spec.train, spec.examples)
+        return open_for_training(self._load_job(job.document.root), spec.train, spec.examples)
 
     def notes(self, job: LoadedJob, spec: ModelSpec, source: Source) -> list[str]:
         """Return warnings about the first records of the files."""
-        own = self._job(job.document.root)
-        return data_notes(own, spec.examples, source, workers=spec.train.workers)
+        own = self._load_job(job.document.root)
+        return collect_data_warnings(own, spec.examples, source, workers=spec.train.workers)
 
-    def records(
+    def open_for_prediction(
         self, examples: ExampleSpec, now_us: int, trained_until_us: int
     ) -> tuple[ExampleReader, Iterator[EventChunk]]:
         """Return the records of one file for prediction, in their own order."""
-        file = FileOfJob(self._job(self._keys), self._section["path"])
-        reader = ExampleReader(examples, file.columns(), now_us, trained_until_us, has=file.has)
+        file = JobDataFile(self._load_job(self._keys), self._section["path"])
+        reader = ExampleReader(
+            examples, file.columns(), now_us, trained_until_us, has=file.has_column
+        )
         file.check(required_columns(reader, examples))
         return reader, file.reader(reader.columns).read(file.file, 0)
 
-    def _job(self, keys: Keys) -> LoadedJob:
+    def _load_job(self, keys: Keys) -> LoadedJob:
         require_keys({"source": self._section}, "Model", SourceSpecError)
-        return job_of({**keys, "source": self._section}, self._folder)
+        return job_from_keys({**keys, "source": self._section}, self._folder)

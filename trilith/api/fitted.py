@@ -13,25 +13,25 @@ import pyarrow as pa
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
 from trilith.api.frames import Frame
-from trilith.api.inferred_features import Guesses, undecided_columns
-from trilith.api.model_keys import job_of, with_tables_as_source
+from trilith.api.inferred_features import InferenceChecker, undecided_columns
+from trilith.api.model_keys import job_from_keys, with_tables_as_source
 from trilith.api.progress_line import progress_line
-from trilith.api.table_data import FEW_ROWS, TableData, offsets_of
+from trilith.api.table_data import FEW_ROWS, TableData, stream_offsets
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError, TrilithError
 from trilith.base.interrupts import deferred_interrupts
 from trilith.engine.engine import Engine
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.joiner.spec import REQUEST
-from trilith.job.data_notes.ids import rounded_ids
-from trilith.job.opening.runtime import init_section
-from trilith.job.schema.compatibility import require, setting_warnings
+from trilith.job.data_notes.ids import check_rounded_ids
+from trilith.job.opening.runtime import resolve_init_section
+from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.document import url_or_path
-from trilith.model.columns.arrow import plain
+from trilith.model.columns.arrow import simplify
 from trilith.model.columns.packed import packed_name
 from trilith.model.labeling.labels import FROM_ONE
 from trilith.model.recommender.events import EventWeights
-from trilith.worker.metrics.verdict import OVERFITTED, unreliable
+from trilith.worker.metrics.verdict import OVERFITTED, unreliable_reason
 from trilith.worker.stream.replay import FIRST_REPLAY
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class Fitted:
     """An engine with the keys that it was built from, including the inferred kinds."""
 
     def __init__(self, keys: Keys, job: LoadedJob, engine: Engine, given: Keys) -> None:
-        self._given, self.guesses = given, Guesses(given, keys)
+        self._given, self.guesses = given, InferenceChecker(given, keys)
         # All records that the model has trained on, or None if its features are final.
         self._first_records: list[Keys] | None = None
         self.keys, self.job, self.engine = keys, job, engine
@@ -84,7 +84,9 @@ class Fitted:
         self._unfinished: tuple[str, str, int] | None = None
 
     @classmethod
-    def new(cls, opened: TableData | FileData, given: Keys, folder: Path, varies: Keys) -> Fitted:
+    def untrained(
+        cls, opened: TableData | FileData, given: Keys, folder: Path, varies: Keys
+    ) -> Fitted:
         """Return an untrained model. The kinds that the `given` keys lack are inferred from the data."""
         path = (given.get("base") or {}).get("job") or (given.get("init_from") or {}).get("store")
         earlier: Keys = {}
@@ -92,7 +94,7 @@ class Fitted:
             from trilith.api import saved_model
 
             with suppress(TrilithError):  # planning reports it
-                earlier = saved_model.find(url_or_path(path, folder), None).keys
+                earlier = saved_model.find_model(url_or_path(path, folder), None).keys
         # A column keeps its role in an earlier bandit, whose weights depend on it.
         bandit = earlier.get("bandit") or {}
         for entry in earlier["features"] if bandit else ():
@@ -101,14 +103,14 @@ class Fitted:
         keys = opened.keys_with_kinds(varies)
         init_from = None
         if keys.get("init_from"):
-            init_from = init_section(job_of(with_tables_as_source(keys), folder))
+            init_from = resolve_init_section(job_from_keys(with_tables_as_source(keys), folder))
         keys = {key: value for key, value in keys.items() if key != "init_from"}
         if (pairs := earlier.get("pairs")) and given.get("pairs", "auto") == "auto":
             # If the earlier model's pairs do not suit this one, planning reports the difference.
             with suppress(TrilithError):
-                opened.plan(job_of(with_tables_as_source(keys | {"pairs": pairs}), folder))
+                opened.plan(job_from_keys(with_tables_as_source(keys | {"pairs": pairs}), folder))
                 keys = keys | {"pairs": pairs}
-        job = job_of(with_tables_as_source(keys), folder)
+        job = job_from_keys(with_tables_as_source(keys), folder)
         plan = opened.plan(job)
         if FROM_ONE in plan.examples.encodings.values():
             warn("the label 2 is read as positive, and 1 as negative; to choose, pass positive_if")
@@ -123,7 +125,7 @@ class Fitted:
         return fitted
 
     @property
-    def single(self) -> SingleRecords:
+    def single_records(self) -> SingleRecords:
         if self._single is None:
             from trilith.api.inline.single_records import SingleRecords
 
@@ -146,7 +148,7 @@ class Fitted:
 
         return InlineChooser(self.engine, self.job.settings.serve)
 
-    def flushed(self) -> Engine:
+    def flushed_engine(self) -> Engine:
         if self._single is not None:
             self._single.flush()
         return self.engine
@@ -154,14 +156,14 @@ class Fitted:
     def learn_one(self, record: Keys) -> Fitted:
         """Train on a record. Return this model, or a retrained one if its first records show other features."""
         if not self.single_calls:
-            require(self.job.document, "Model.learn_one", SpecError)
+            require_compatible(self.job.document, "Model.learn_one", SpecError)
             self._check_settings("Model.learn_one", "DataFrame")
         label = (examples := self.engine.spec.examples).label
         if isinstance(label, EventWeights) and label.click and self.label not in record:
             unread = record.keys() - {*examples.columns, *examples.optional_columns, REQUEST}
             TableData([record], self._given, self.job.document.folder).check_label(label, unread)
         fitted, records, guesses = self, self._first_records, self.guesses
-        contradicted = guesses.contradicted(record)
+        contradicted = guesses.contradicted_columns(record)
         is_last = records is not None and len(records) + 1 == _FIRST_RECORDS
         # A label of -1 or a string may be the first to show its column's encoding.
         value = None if records is None or examples.encodings else record.get(self.label)
@@ -170,17 +172,17 @@ class Fitted:
         is_due = is_coded or (records and (contradicted or is_last))
         if records is not None and is_due and guesses.revisions < _MOST_REVISIONS:
             guesses.revisions += 1
-            with suppress(TrilithError):  # the features then stay, and report() warns
-                fitted = self._revised(records, record, is_new=is_coded)
+            with suppress(TrilithError):  # the features then stay, and warn_contradicted() warns
+                fitted = self._revise_features(records, record, is_new=is_coded)
                 fitted.guesses.ids -= contradicted & guesses.ids
                 contradicted = set()
         if contradicted:
-            guesses.report(contradicted)
+            guesses.warn_contradicted(contradicted)
         fitted.single_calls += 1
         if fitted.single_calls.bit_count() == 1:  # these checks are too slow for every record
             fitted.check_metrics()
             floats = {name: [value] for name, value in record.items() if isinstance(value, float)}
-            for note in rounded_ids(fitted.engine.spec.examples.features, pa.table(floats)):
+            for note in check_rounded_ids(fitted.engine.spec.examples.features, pa.table(floats)):
                 warn(note)
         if not fitted.single_calls % _MEMORY_CHECK_CALLS:
             fitted.check_memory()
@@ -189,27 +191,27 @@ class Fitted:
                 name: column[0].as_py()
                 for name, column in self._served_inputs(Frame([record])).items()
             }
-        fitted.single.learn(record)
+        fitted.single_records.train_one(record)
         if records is not None:
             records.append(deepcopy(record))
             fitted._first_records = None if is_last else records  # noqa: SLF001
         return fitted
 
-    def _revised(self, trained: list[Keys], record: Keys, *, is_new: bool) -> Fitted:
+    def _revise_features(self, trained: list[Keys], record: Keys, *, is_new: bool) -> Fitted:
         """Return a model that has trained on `trained`, with features that also suit the next record."""
         fitted, folder = self, self.job.document.folder
         data = TableData([*trained, record], self._given, folder)
         keys = data.keys_with_kinds(self.varies)
         if is_new or any(keys.get(name) != self.keys.get(name) for name in _INFERRED):
-            fitted = Fitted.new(data, self._given, folder, self.varies)
+            fitted = Fitted.untrained(data, self._given, folder, self.varies)
             fitted.guesses.revisions = self.guesses.revisions
             fitted.engine.stored = self.engine.stored
             for earlier in trained:
-                fitted.single.learn(earlier)
+                fitted.single_records.train_one(earlier)
         fitted.guesses.names |= {*data.frame.names}
         return fitted
 
-    def observe(self, context: Keys, candidates: list[Keys]) -> None:
+    def record_column_roles(self, context: Keys, candidates: list[Keys]) -> None:
         """Record where choose() gets each column, and warn if the model has trained on it in another role."""
         for name, column in self._undecided.items():
             values = (repr(candidate.get(column)) for candidate in candidates)
@@ -227,8 +229,8 @@ class Fitted:
             return {}
         table = frame.table(names)
         return {
-            self._served.column: self._served.of(
-                *(plain(table[name].combine_chunks()) for name in names)
+            self._served.column: self._served.lookup(
+                *(simplify(table[name].combine_chunks()) for name in names)
             )
         }
 
@@ -247,13 +249,15 @@ class Fitted:
 
     def check_metrics(self, *, ignores_delay: bool = False) -> None:
         """Warn once of each cause of unreliable metrics."""
-        cause = _NO_DELAY if ignores_delay else unreliable(self.flushed().ledger.metrics)
+        cause = (
+            _NO_DELAY if ignores_delay else unreliable_reason(self.flushed_engine().ledger.metrics)
+        )
         if cause:
             self._warn_once(f"the metrics are unreliable: {cause}")
 
     def check_memory(self) -> None:
         """Warn once if the model has reached its memory limit."""
-        if any(shard.budget.fill >= 1 for shard in self.engine.shards):
+        if any(shard.budget.used_fraction >= 1 for shard in self.engine.shards):
             self._warn_once(
                 "the model has reached its memory limit, so its tables no longer grow (train.on_full); "
                 "raise train.memory, or set a ttl or an admission rule"
@@ -261,7 +265,7 @@ class Fitted:
 
     def train(self, data: TableData | FileData, *, is_first: bool) -> None:
         """Train on the data, and warn about its problems. An exception gets a note on how far the call got."""
-        engine = self.flushed()
+        engine = self.flushed_engine()
         shard, examples = engine.shards[0], engine.ledger.examples
         records = shard.trained.records
         try:
@@ -278,13 +282,13 @@ class Fitted:
             raise
         self._unfinished = None
 
-    def _table(self, data: TableData, suffix: str) -> tuple[Source, int]:
+    def _table_as_source(self, data: TableData, suffix: str) -> tuple[Source, int]:
         """Return a table as a source, with the number of passes to reach."""
         engine, (earlier, its_suffix, its_passes) = self.engine, self._unfinished or ("", "", 0)
         source = data.source(self.job, engine.spec, its_suffix) if earlier else None
         if source is None or source.partitions()[0] != earlier:
             source, its_suffix, its_passes = data.source(self.job, engine.spec, suffix), suffix, 0
-        [name], length = source.partitions(), offsets_of(self.job, data.frame.rows)
+        [name], length = source.partitions(), stream_offsets(self.job, data.frame.rows)
         passes = engine.tables.reopen(name, length, engine.spec.train.passes)
         self._unfinished = name, its_suffix, its_passes or passes
         return source, its_passes or passes
@@ -306,10 +310,12 @@ class Fitted:
         self._check_settings(*filter(uses.get, uses))
         self._first_records = None
         if isinstance(data, TableData):
-            self.guesses.report(self.guesses.contradicted(data.fractions(self.guesses.ids)))
+            self.guesses.warn_contradicted(
+                self.guesses.contradicted_columns(data.fractional_parts(self.guesses.ids))
+            )
             for name, column in self._served_inputs(data.frame).items():
                 data.frame.add(name, column)
-            source, passes = self._table(data, f"-{records}" if is_few else "")
+            source, passes = self._table_as_source(data, f"-{records}" if is_few else "")
             is_resumed = self._unfinished == unfinished
         else:
             source = data.source(self.job, spec)

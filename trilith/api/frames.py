@@ -19,10 +19,10 @@ _PLAIN = frozenset({int, str, bool, type(None)})
 
 def is_table(data: object) -> bool:
     """Return whether `data` holds columns, as opposed to a path or an iterable of records."""
-    return isinstance(data, Mapping) or _is_a(data, "pandas", "DataFrame") or _is_arrow(data)
+    return isinstance(data, Mapping) or _is_instance(data, "pandas", "DataFrame") or _is_arrow(data)
 
 
-def plain_value(value: Any) -> Any:
+def to_plain_value(value: Any) -> Any:
     """Convert a value that a record cannot hold, such as a set or a duration. Missing values become None."""
     kind = type(value)
     if kind in _PLAIN:
@@ -32,12 +32,12 @@ def plain_value(value: Any) -> Any:
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, np.timedelta64):
-        return plain_value(float(value / np.timedelta64(1, "s")))
+        return to_plain_value(float(value / np.timedelta64(1, "s")))
     if isinstance(value, set | frozenset):
         return sorted(value, key=str)
     if kind.__name__ in ("NAType", "NaTType"):
         return None
-    if isinstance(value, time) or _is_a(value, "pandas", "Period", "Interval"):
+    if isinstance(value, time) or _is_instance(value, "pandas", "Period", "Interval"):
         return str(value)
     return value
 
@@ -46,18 +46,18 @@ class Frame:
     """Named columns of equal length. A column is converted only if it is used. Raises RecordsError."""
 
     def __init__(self, data: Any) -> None:
-        pairs = [(str(name), column) for name, column in _columns(data)]
+        pairs = [(str(name), column) for name, column in _named_columns(data)]
         self._columns = dict(pairs)
         self._counts = Counter(name for name, _ in pairs)
         self._converted: dict[str, Any] = {}
-        lengths = {name: _length(name, column) for name, column in pairs}
+        lengths = {name: _column_length(name, column) for name, column in pairs}
         self.rows = next(iter(lengths.values()), 0)
         for name in (name for name, length in lengths.items() if length != self.rows):
             raise RecordsError(
                 f"column {name} has {lengths[name]:,} values, but the first column has {self.rows:,}"
             )
         self.names = [*self._columns]
-        if _is_a(data, "pandas", "DataFrame"):
+        if _is_instance(data, "pandas", "DataFrame"):
             # A named index, such as the time, can be used as a column but is no feature by default.
             for name in filter(None, data.index.names):
                 self._columns.setdefault(str(name), data.index.get_level_values(name))
@@ -65,10 +65,10 @@ class Frame:
     def add(self, name: str, values: Any) -> None:
         """Add or replace the label. A column with the name of a Series in `values` is no feature by default."""
         if getattr(values, "shape", ())[1:] == (1,) and is_table(values):
-            [(_, values)] = _columns(values)
+            [(_, values)] = _named_columns(values)
         origin = str(getattr(values, "name", name))
         self.names = [name for name in self.names if name != origin]
-        if _length(name, values) != self.rows:
+        if _column_length(name, values) != self.rows:
             raise RecordsError(f"y has {len(values):,} values, but the data has {self.rows:,} rows")
         self._columns[name], self._counts[name] = values, 1
 
@@ -77,10 +77,10 @@ class Frame:
         wanted = {name[:at] for name in names for at, sign in enumerate(f"{name}.") if sign == "."}
         found = self._columns.keys() & wanted
         ordered = self._columns if len(found) > 1 else found  # looking up one column needs no scan
-        columns = {name: self._arrow(name) for name in ordered if name in found}
+        columns = {name: self._arrow_column(name) for name in ordered if name in found}
         return pa.table(columns or {"nothing": pa.nulls(self.rows)})
 
-    def _arrow(self, name: str) -> Any:
+    def _arrow_column(self, name: str) -> Any:
         if self._counts[name] > 1:
             raise RecordsError(
                 f"the data has {self._counts[name]} columns named {name}; rename them"
@@ -90,19 +90,19 @@ class Frame:
         return self._converted[name]
 
 
-def _columns(data: Any) -> Iterable[tuple[Any, Any]]:
-    if _is_a(data, "polars", "LazyFrame"):
+def _named_columns(data: Any) -> Iterable[tuple[Any, Any]]:
+    if _is_instance(data, "polars", "LazyFrame"):
         data = data.collect()
-    if isinstance(data, Mapping) or _is_a(data, "pandas", "DataFrame"):
+    if isinstance(data, Mapping) or _is_instance(data, "pandas", "DataFrame"):
         return list(data.items())
-    if _is_a(data, "polars", "DataFrame"):
+    if _is_instance(data, "polars", "DataFrame"):
         return list(data.to_dict().items())
     if isinstance(data, np.ndarray) and data.dtype.names:
         return [(name, data[name]) for name in data.dtype.names]
     if (
         _is_arrow(data)
-        and not _is_a(data, "pandas", "Series")
-        and not _is_a(data, "polars", "Series")
+        and not _is_instance(data, "pandas", "Series")
+        and not _is_instance(data, "polars", "Series")
     ):
         table = pa.table(data)
         return list(zip(table.column_names, table.columns, strict=True))
@@ -113,7 +113,7 @@ def _columns(data: Any) -> Iterable[tuple[Any, Any]]:
     return [(name, [record.get(name) for record in records]) for name in names]
 
 
-def _length(name: str, column: Any) -> int:
+def _column_length(name: str, column: Any) -> int:
     if isinstance(column, str | bytes | Mapping) or not hasattr(column, "__len__"):
         raise RecordsError(
             f"{name} is a single value, not a column; use predict_one or learn_one for one record"
@@ -122,12 +122,12 @@ def _length(name: str, column: Any) -> int:
 
 
 def _as_arrow(name: str, column: Any) -> Any:
-    found = _converted_by_arrow(column)
+    found = _try_arrow_conversion(column)
     if found is None or _needs_plain_values(found.type):
-        from trilith.ingest.events_service.python_records import values_column
+        from trilith.ingest.events_service.python_records import values_to_column
 
         values = column.to_pylist() if hasattr(column, "to_pylist") else column
-        return values_column(name, [plain_value(value) for value in values])
+        return values_to_column(name, [to_plain_value(value) for value in values])
     return found
 
 
@@ -138,11 +138,11 @@ def _needs_plain_values(kind: Any) -> bool:
     return is_of_pandas or pa.types.is_duration(kind) or pa.types.is_time(kind)
 
 
-def _converted_by_arrow(column: Any) -> Any:
+def _try_arrow_conversion(column: Any) -> Any:
     """Return a column as an Arrow array, or None if Arrow cannot convert it faithfully."""
     if isinstance(column, pa.Array | pa.ChunkedArray):
         return column
-    if _is_a(column, "polars", "Series"):
+    if _is_instance(column, "polars", "Series"):
         return None if str(column.dtype) in ("Object", "Int128", "UInt128") else column.to_arrow()
     if isinstance(column, np.ndarray) and column.ndim == 2:
         column = column[:, 0] if column.shape[1] == 1 else list(column)
@@ -157,8 +157,8 @@ def _converted_by_arrow(column: Any) -> Any:
 
 
 def _is_arrow(data: object) -> bool:
-    return hasattr(data, "__arrow_c_stream__") or _is_a(data, "polars", "LazyFrame")
+    return hasattr(data, "__arrow_c_stream__") or _is_instance(data, "polars", "LazyFrame")
 
 
-def _is_a(data: object, module: str, *names: str) -> bool:
+def _is_instance(data: object, module: str, *names: str) -> bool:
     return isinstance(data, tuple(getattr(sys.modules.get(module), name, ()) for name in names))

@@ -11,16 +11,21 @@ import pyarrow.types as pt
 from trilith.api.errors import warn
 from trilith.api.model_keys import IN_ORDER, as_section, is_recommender
 from trilith.base.errors import SpecError
-from trilith.job.recipe.intercept import intercept_for
-from trilith.job.schema.job_file import without_ranges
-from trilith.model.columns.arrow import is_list, plain
+from trilith.job.recipe.intercept import intercept_feature
+from trilith.job.schema.job_file import escape_ranges
+from trilith.model.columns.arrow import is_list, simplify
 from trilith.model.columns.missing import USUAL
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.numbers import parse_numbers
 from trilith.model.labeling.labels import binary_labels
 from trilith.model.loss import LOSSES
-from trilith.tools.init.columns import Profile
-from trilith.tools.init.event_time import times_in
-from trilith.tools.init.features import UNSURE, infer_feature, other_role, typed_kind
+from trilith.tools.init.columns import ColumnProfile
+from trilith.tools.init.event_time import parse_times
+from trilith.tools.init.features import (
+    UNSURE,
+    exclusion_reason_by_name,
+    infer_feature,
+    kind_from_type,
+)
 from trilith.tools.init.pairs import select_pairs
 
 if TYPE_CHECKING:
@@ -37,7 +42,7 @@ _FLOATS = (float, np.floating)
 _ANY_KIND = ("features", "train", "source", "pairs")
 
 
-def with_kinds(
+def infer_kinds(
     keys: Keys, names: Sequence[str], column_of: ColumnOf, varies: Keys, *, are_texts: bool
 ) -> Keys:
     """Return the keys with a kind for every feature. Without `features`, all unused columns are features.
@@ -51,7 +56,7 @@ def with_kinds(
     entries = keys.get("features")
     are_listed = entries is not None
     if entries is None:
-        used = {*_used_columns(keys), *lists.values()} - {*lists}
+        used = {*_non_feature_columns(keys), *lists.values()} - {*lists}
         entries = [{"name": name} for name in dict.fromkeys([*names, *lists]) if name not in used]
     if is_recommender(keys) and keys["event_time"] == IN_ORDER:
         for name in names:
@@ -59,7 +64,7 @@ def with_kinds(
                 warn(f"the rows are taken in their order, one second apart; pass time={name!r}")
     label = (keys.get("labels") or [keys.get("label") or {}])[0]
     labels = column_of(label.get("column", ""))
-    target = None if labels is None or lists else numbers_of(labels).values
+    target = None if labels is None or lists else parse_numbers(labels).values
     if target is not None and np.isnan(target).all():  # words, such as yes and no
         target = binary_labels(labels)[0]
     others: list[Keys] = [
@@ -81,34 +86,38 @@ def with_kinds(
         is_used = bool(keys.get("init_from")) or name in named
         guess: Keys = {"kind": "categorical"}
         if column is not None:
-            if not are_listed and (why := _why_unused(name, column, is_used or len(entries) == 1)):
+            if not are_listed and (
+                why := _exclusion_reason(name, column, is_used or len(entries) == 1)
+            ):
                 warn(f"{name} is not used, unless `features` lists it: {why}")
                 continue
             is_fixed = is_used or bool(entry.keys() - {"name", "column"})
-            guess, note = _kind(name, column, target, are_texts, is_fixed)
+            guess, note = _infer_kind(name, column, target, are_texts, is_fixed)
             if name not in counted:
                 notes.setdefault(note, []).append(name)
-            if guess["kind"] == "numeric" and pt.is_string(plain(column).type):
-                blanks.update(Profile(name, column).blanks)
+            if guess["kind"] == "numeric" and pt.is_string(simplify(column).type):
+                blanks.update(ColumnProfile(name, column).missing_markers)
         if keys.get("bandit") and name == "position" and column is not None:
             guess |= {"in_requests": 0} if pt.is_integer(column.type) else {}
         found.append({"name": entry.get("name"), **({} if "kind" in entry else guess), **entry})
-        if "column" not in entry and without_ranges(str(name)) != name and name in names:
-            found[-1] |= {"name": without_ranges(name), "column": name}
+        if "column" not in entry and escape_ranges(str(name)) != name and name in names:
+            found[-1] |= {"name": escape_ranges(name), "column": name}
     for note in filter(None, notes):
         warn(f"{', '.join(notes[note])}: {note}; to choose, list the kinds in `features`")
     if not found:
         raise SpecError("the data has no column to use as a feature; add one, or pass `features`")
-    if any("kind" not in entry for entry in entries) and (intercept := intercept_for(found)):
+    if any("kind" not in entry for entry in entries) and (intercept := intercept_feature(found)):
         found.append(intercept)
     if undecided := undecided_columns(keys, found):
-        from trilith.tools.init.exploration import describes
+        from trilith.tools.init.exploration import is_item_attribute
 
         columns = {entry["name"]: entry.get("column") or entry["name"] for entry in found}
         items: Any = None if lists else column_of(columns.get(keys["bandit"].get("item"), ""))
         for name, source in undecided.items():
             values = None if items is None or source in varies else column_of(source)
-            is_own = values is not None and describes(Profile(name, values), Profile("item", items))
+            is_own = values is not None and is_item_attribute(
+                ColumnProfile(name, values), ColumnProfile("item", items)
+            )
             if varies.get(source, is_own or source in lists):
                 attributes = [*keys["bandit"].get("attributes", ()), name]
                 keys = {**keys, "bandit": {**keys["bandit"], "attributes": attributes}}
@@ -130,19 +139,19 @@ def undecided_columns(given: Keys, features: list[Keys]) -> dict[str, str]:
     }
 
 
-class Guesses:
+class InferenceChecker:
     """Checks inferred features against later data. `given` and `keys` are the keys before and after inference."""
 
     def __init__(self, given: Keys, keys: Keys) -> None:
         kinds = {feature["name"]: feature["kind"] for feature in keys["features"]}
         stated = {feature["name"] for feature in given.get("features", ()) if "kind" in feature}
         self.ids = {name for name in kinds if kinds[name] == "categorical"} - stated
-        self._takes_all, self._used = "features" not in given, {*_used_columns(keys), *kinds}
+        self._takes_all, self._used = "features" not in given, {*_non_feature_columns(keys), *kinds}
         # The columns that the inference has seen, and how often it was repeated.
         self.names: set[str] = set()
         self.revisions = 0
 
-    def contradicted(self, record: Keys) -> set[str]:
+    def contradicted_columns(self, record: Keys) -> set[str]:
         """Return the columns that are new, or that have a fraction but were taken for IDs."""
         self.names = self.names or {*record, *self._used}
         found = record.keys() - self.names if self._takes_all else set()
@@ -152,7 +161,7 @@ class Guesses:
                 found.add(name)
         return found
 
-    def report(self, names: set[str]) -> None:
+    def warn_contradicted(self, names: set[str]) -> None:
         """Warn about contradicted columns, once for each feature and once for all new columns."""
         for name in sorted(names & self.ids):
             warn(f"{name} has fractions, but was inferred as categorical; set it in `features`")
@@ -171,29 +180,35 @@ def _strings_in(setting: Any) -> Iterator[str]:
             yield from _strings_in(item)
 
 
-def _why_unused(name: str, column: Any, is_needed: bool) -> str | None:
+def _exclusion_reason(name: str, column: Any, is_needed: bool) -> str | None:
     is_time = pt.is_timestamp(column.type)
-    if not (is_time or is_needed) and typed_kind(column) == ({"kind": "categorical"}, False):
-        head = Profile(name, column.drop_null()[:1_000])
+    if not (is_time or is_needed) and kind_from_type(column) == ({"kind": "categorical"}, False):
+        head = ColumnProfile(name, column.drop_null()[:1_000])
         # Large IDs look like times too. A single number counts as one only under a name such as `ts`.
-        times = times_in(Profile(name, pa.array(head.values[:1], pa.string()))) and times_in(head)
+        times = parse_times(
+            ColumnProfile(name, pa.array(head.values[:1], pa.string()))
+        ) and parse_times(head)
         is_time = bool(times and not head.is_id and (times.is_calendar or head.numbers is None))
     if is_time:
         return f"it holds times; if they are the event times, pass time={name!r}"
-    return None if is_needed else other_role(name)
+    return None if is_needed else exclusion_reason_by_name(name)
 
 
-def _kind(name: str, column: Any, target: Any, are_texts: bool, is_fixed: bool) -> tuple[Keys, str]:
+def _infer_kind(
+    name: str, column: Any, target: Any, are_texts: bool, is_fixed: bool
+) -> tuple[Keys, str]:
     """Return the kind that `trilith init` infers, or in doubt that of the column's type, and a warning or ""."""
-    typed, is_decided = typed_kind(column)
-    if is_decided or ((profile := Profile(name, column)).is_id and typed["kind"] != "numeric"):
+    typed, is_decided = kind_from_type(column)
+    if is_decided or (
+        (profile := ColumnProfile(name, column)).is_id and typed["kind"] != "numeric"
+    ):
         return typed, ""
     feature = infer_feature(profile, target)
     guess = {
         key: value for key, value in feature.entry.items() if key in ("kind", "size", "separator")
     }
     if guess["kind"] == "numeric" and pt.is_string(profile.column.type):
-        numbers = numbers_of(column)
+        numbers = parse_numbers(column)
         # A bad cell explains why a table stores numbers as strings.
         if not are_texts and numbers.unreadable is None:
             is_fixed = True
@@ -206,7 +221,7 @@ def _kind(name: str, column: Any, target: Any, are_texts: bool, is_fixed: bool) 
     return guess, "" if guess == typed else f"inferred as {guess['kind']} from the name or values"
 
 
-def _used_columns(keys: Keys) -> Iterator[Any]:
+def _non_feature_columns(keys: Keys) -> Iterator[Any]:
     """Yield the columns that have another role than that of a feature."""
     sections = [keys.get(name) for name in ("label", "weight", "event_time")]
     unique, explode = keys["source"].get("unique"), keys.get("explode") or {}

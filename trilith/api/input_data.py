@@ -7,10 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from trilith.api.model_keys import job_of, with_tables_as_source
-from trilith.api.table_data import TableData, offsets_of
+from trilith.api.model_keys import job_from_keys, with_tables_as_source
+from trilith.api.table_data import TableData, stream_offsets
 from trilith.ingest.sources.passes import passes_done
-from trilith.job.recipe.definition import definition_of
+from trilith.job.recipe.definition import model_definition
 
 if TYPE_CHECKING:
     from trilith.api.file_data import FileData
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
 
 
-def input_data(data: Any, keys: Keys, folder: Path) -> TableData | FileData:
+def as_input_data(data: Any, keys: Keys, folder: Path) -> TableData | FileData:
     """Wrap what a user passed as data. `keys` are the job's keys, and `folder` is where its modules are."""
     if isinstance(data, str | os.PathLike):
         from trilith.api.file_data import FileData
@@ -28,12 +28,12 @@ def input_data(data: Any, keys: Keys, folder: Path) -> TableData | FileData:
     return TableData(data, keys, folder)
 
 
-def job_plan(data: Any, keys: Keys, folder: Path) -> Plan:
+def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
     """Return the plan of a job whose source is replaced by a table or a path."""
     own = keys.get("source") or {}
     if own:
         # The job's own format may imply the label and the time.
-        implied = definition_of(job_of(keys, folder, "job"))
+        implied = model_definition(job_from_keys(keys, folder, "job"))
         keys = {key: implied[key] for key in ("event_time", "label") if key in implied} | keys
     kept = ("lateness", "unique", "order_by")
     is_same = (
@@ -41,7 +41,10 @@ def job_plan(data: Any, keys: Keys, folder: Path) -> Plan:
         and Path(data).suffix == Path(own.get("path", "")).suffix
     )
     keys = {**keys, "source": {key: value for key, value in own.items() if is_same or key in kept}}
-    opened, job = input_data(data, keys, folder), job_of(with_tables_as_source(keys), folder, "job")
+    opened, job = (
+        as_input_data(data, keys, folder),
+        job_from_keys(with_tables_as_source(keys), folder, "job"),
+    )
     plan = opened.plan(job)
     if not isinstance(opened, TableData):
         return plan
@@ -52,11 +55,13 @@ def with_another_pass(plan: Plan, job: LoadedJob, rows: int) -> Plan:
     """Return the plan with more passes if its store has trained on its only partition, which has `rows` records."""
     from trilith.ps.store.catalog import CheckpointCatalog
     from trilith.ps.store.opening import open_location
-    from trilith.ps.store.retired import with_retired
+    from trilith.ps.store.retired import load_retired
 
     location = None if plan.store is None else open_location(plan.store.url)
-    stored = None if location is None else CheckpointCatalog(location).survey().newest
-    positions = with_retired(location, stored.positions) if location and stored else {}
+    stored = (
+        None if location is None else CheckpointCatalog(location).take_inventory().newest_manifest
+    )
+    positions = load_retired(location, stored.positions) if location and stored else {}
     [name] = plan.source.partitions()
-    passes = job.settings.train.passes + passes_done(positions, name, offsets_of(job, rows))
+    passes = job.settings.train.passes + passes_done(positions, name, stream_offsets(job, rows))
     return replace(plan, train=replace(plan.train, passes=passes))

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import xxhash
 
-from trilith.ingest.events_service.arrival import with_times
-from trilith.ingest.events_service.payload import columns_of
-from trilith.ingest.events_service.python_records import plain_record
+from trilith.ingest.events_service.arrival import fill_missing_times
+from trilith.ingest.events_service.payload import dicts_to_batch
+from trilith.ingest.events_service.python_records import to_plain_record
 from trilith.ingest.log.writer import LogSettings, LogWriter
 
 if TYPE_CHECKING:
@@ -43,18 +43,18 @@ class IterableEvents:
     def write(self, at_once: int = _AT_ONCE) -> None:
         """Write all remaining records. Raises RecordsError, or any error from the iterable."""
         while not self._stopping.is_set() and (records := list(islice(self._events, at_once))):
-            batch = columns_of([plain_record(record) for record in records])
+            batch = dicts_to_batch([to_plain_record(record) for record in records])
             self.records += batch.num_rows
             self._digest.update(memoryview(batch.serialize()))
-            self._log.append(with_times(batch, self._clock.now_us()))
+            self._log.append(fill_missing_times(batch, self._clock.now_us()))
 
-    def named(self, source: Source) -> Source:
+    def with_stable_name(self, source: Source) -> Source:
         """Return the finished log's source under a name that is the same whenever the records are."""
-        return _Renamed(source, f"events-{self._digest.hexdigest()}")
+        return _RenamedSource(source, f"events-{self._digest.hexdigest()}")
 
     def write_in_background(self) -> None:
         """Write records in a background thread as they arrive. A failure is stored in `error`."""
-        self._thread = threading.Thread(target=self._run, name="given-events", daemon=True)
+        self._thread = threading.Thread(target=self._write_loop, name="given-events", daemon=True)
         self._thread.start()
 
     def close(self, timeout_s: float = 1.0) -> None:
@@ -64,14 +64,14 @@ class IterableEvents:
             self._thread.join(timeout_s)
         self._log.close()
 
-    def _run(self) -> None:
+    def _write_loop(self) -> None:
         try:
             self.write(at_once=1)
         except Exception as error:  # noqa: BLE001  # re-raised in the thread that runs the loop
             self.error = error
 
 
-class _Renamed:
+class _RenamedSource:
     """A source with one partition, under another name."""
 
     def __init__(self, source: Source, name: str) -> None:

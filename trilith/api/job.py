@@ -12,25 +12,25 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from trilith.api.blas_threads import blas_threads_for
+from trilith.api.blas_threads import limit_blas_threads
 from trilith.api.errors import NotFittedError, warn
 from trilith.api.frames import is_table
 from trilith.api.inline.saving import EngineCopy
-from trilith.api.input_data import job_plan, with_another_pass
+from trilith.api.input_data import plan_for_data, with_another_pass
 from trilith.api.iterable_events import IterableEvents
-from trilith.api.loading import load, model_of_copy
+from trilith.api.loading import load, model_from_copy
 from trilith.api.loop import Loop
-from trilith.api.model_keys import job_of, plain_keys
+from trilith.api.model_keys import job_from_keys, to_json_types
 from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.plan import with_options
-from trilith.job.planner import resolve
+from trilith.job.plan import with_cli_overrides
+from trilith.job.planner import resolve_plan
 from trilith.job.schema.document import parse_document, read_document
 from trilith.job.warmup import warm_up
 from trilith.ps.block.codec import encode_block
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
@@ -91,16 +91,16 @@ class Job:
         limit = None if max_examples is None else int(max_examples)
         with ExitStack() as stack:
             stack.enter_context(progress_line())
-            plan = with_options(
-                self._plan(events, limit, stack), max_examples=limit, keep_going=False
+            plan = with_cli_overrides(
+                self._build_plan(events, limit, stack), max_examples=limit, keep_going=False
             )
             for warning in plan.warnings:
                 warn(warning)
-            stack.enter_context(blas_threads_for(plan))
+            stack.enter_context(limit_blas_threads(plan))
             prepare = partial(warm_up, plan, duty="training")
             with LocalRun(plan, clock=SystemClock(), serve=False, prepare=prepare) as run:
                 progress = run.run()
-                self._model = _model_of(run)
+                self._model = _model_factory(run)
         if events is not None and progress.examples == progress.examples_before:
             warn(
                 "nothing was trained: the events are empty, or the store has already read this file"
@@ -114,66 +114,68 @@ class Job:
         `events` replaces the job's source, and may be endless because a background thread consumes it. Raises
         JobFileError or SourceError if the job cannot start.
         """
-        with _log_of(events) as folder:
-            job = self._checked(folder)
+        with _temporary_event_log(events) as folder:
+            job = self._load_and_validate(folder)
             given = None
             if events is not None and folder is not None:
                 given = IterableEvents(events, folder, SystemClock())
             with progress_line():
-                plan = resolve(job, follow=True)
+                plan = resolve_plan(job, follow=True)
                 for warning in plan.warnings:
                     warn(warning)
                 loop = Loop(plan, given, actions=plan.actions)
-            with blas_threads_for(plan), loop:
+            with limit_blas_threads(plan), loop:
                 yield loop
 
-    def _plan(self, events: Any, limit: int | None, stack: ExitStack) -> Plan:
+    def _build_plan(self, events: Any, limit: int | None, stack: ExitStack) -> Plan:
         """Return the plan for training on `events`, or on the job's own source if that is None."""
         if events is None:
-            return resolve(self._checked(None))
+            return resolve_plan(self._load_and_validate(None))
         if not is_table(events) and not isinstance(events, str | os.PathLike):
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trilith-")))
             given = IterableEvents(islice(events, limit), folder / "given", SystemClock())
             with closing(given):
                 given.write()
-            job = self._checked(folder / "given")
-            plan = resolve(job)
-            plan = replace(plan, source=given.named(plan.source), open_source=None)
+            job = self._load_and_validate(folder / "given")
+            plan = resolve_plan(job)
+            plan = replace(plan, source=given.with_stable_name(plan.source), open_source=None)
             return with_another_pass(plan, job, given.records)
-        return job_plan(events, *self._keys())
+        return plan_for_data(events, *self._read_keys())
 
-    def _keys(self) -> tuple[dict[str, Any], Path]:
+    def _read_keys(self) -> tuple[dict[str, Any], Path]:
         if isinstance(self._job, str | Path):
             document = read_document(Path(self._job), os.environ)
         else:
-            text = json.dumps(plain_keys(self._job))
+            text = json.dumps(to_json_types(self._job))
             document = parse_document(text, "job", Path.cwd(), os.environ)
         return document.root, document.folder
 
-    def _checked(self, log: Path | None) -> LoadedJob:
+    def _load_and_validate(self, log: Path | None) -> LoadedJob:
         """Load and validate the job. If given, `log` replaces the job's source."""
         if log is None and isinstance(self._job, str | Path):
             return load_job(self._job)
-        keys, folder = self._keys()
+        keys, folder = self._read_keys()
         source = {} if log is None else {"source": {"format": "log", "path": str(log)}}
-        return job_of(keys | source, folder, "job")
+        return job_from_keys(keys | source, folder, "job")
 
 
-def _model_of(run: LocalRun) -> Callable[[], Model]:
+def _model_factory(run: LocalRun) -> Callable[[], Model]:
     """Return a function that builds the Model of a run that has ended."""
     job, plan = run.coordinator.job, run.coordinator.plan
     if plan.store is not None:
         return partial(load, plan.store.url)
-    leaders = [cast("LocalInstance", led.instance) for _, led in sorted(job.leaders.all().items())]
+    leaders = [
+        cast("LocalInstance", led.instance) for _, led in sorted(job.leaders.by_shard().items())
+    ]
     blocks = [encode_block(leader.port.export()) for leader in leaders]
-    state = job.members.merged() or WorkerState({})
-    copy = EngineCopy(describe(plan.shards), blocks, state.encode())
+    state = job.members.merged_state() or WorkerState({})
+    copy = EngineCopy(describe_model(plan.shards), blocks, state.encode())
     assert plan.definition is not None  # noqa: S101  # it comes from a job
-    return partial(model_of_copy, plan.definition, copy)
+    return partial(model_from_copy, plan.definition, copy)
 
 
 @contextmanager
-def _log_of(events: Events | None) -> Iterator[Path | None]:
+def _temporary_event_log(events: Events | None) -> Iterator[Path | None]:
     if events is None:
         yield None
         return

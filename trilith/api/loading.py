@@ -11,7 +11,7 @@ from trilith.api import saved_folder, saved_model
 from trilith.api.errors import warn
 from trilith.api.fitted import Fitted
 from trilith.api.model import Model
-from trilith.api.model_keys import job_of
+from trilith.api.model_keys import job_from_keys
 from trilith.base.clock import SystemClock
 from trilith.engine.storing import restore_engine
 from trilith.job.opening.checkpoint import open_checkpoint
@@ -37,8 +37,8 @@ def load(
     checkpoint: A model version or the name of a snapshot. The default is the newest checkpoint.
     allow_code: If False, raise SpecError instead of importing the functions or PyTorch module that a model names.
     """
-    found = saved_model.find(os.fspath(path), None if job is None else os.fspath(job))
-    loaded = job_of(found.keys, found.folder, os.fspath(path))
+    found = saved_model.find_model(os.fspath(path), None if job is None else os.fspath(job))
+    loaded = job_from_keys(found.keys, found.folder, os.fspath(path))
     if not allow_code:
         saved_model.reject_code(loaded)
     which = None if checkpoint is None else str(checkpoint)
@@ -46,7 +46,7 @@ def load(
     engine = restore_engine(stored, SystemClock())
     if "://" not in found.store:
         engine.ids.values.update(saved_folder.read_ids(Path(found.store).parent))
-    keys, model = _as_given(found.keys), Model.__new__(Model)
+    keys, model = _keys_without_source(found.keys), Model.__new__(Model)
     model.__setstate__(
         {"given": keys, "folder": found.folder, "model": None, "services": found.services}
     )
@@ -54,14 +54,14 @@ def load(
     return model
 
 
-def model_of_copy(definition: Definition, copy: EngineCopy) -> Model:
+def model_from_copy(definition: Definition, copy: EngineCopy) -> Model:
     """Return a Model with the state of a job that has no store."""
-    keys, model = _as_given(json.loads(definition.text)), Model.__new__(Model)
+    keys, model = _keys_without_source(json.loads(definition.text)), Model.__new__(Model)
     model.__setstate__({"given": keys, "folder": Path(definition.folder), "model": (keys, copy)})
     return model
 
 
-def _as_given(definition: Keys) -> Keys:
+def _keys_without_source(definition: Keys) -> Keys:
     """Return a definition's keys without the format and path of its source, which each call brings."""
     source = {
         key: value for key, value in definition["source"].items() if key not in ("format", "path")

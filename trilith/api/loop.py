@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Self
 
 from trilith.api.client import Client
 from trilith.base.clock import SystemClock
-from trilith.base.rpc.certificates import to_own_server
-from trilith.base.rpc.tokens import first_of
+from trilith.base.rpc.certificates import internal_client_tls
+from trilith.base.rpc.tokens import pick_internal_token
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job.opening.events import events_address
@@ -73,8 +73,8 @@ class Loop(Client):
                 None
                 if plan.events is None or events_at is None
                 else events_address(plan.events, events_at),
-                token=first_of(own.tokens),
-                tls=to_own_server(own.tls),
+                token=pick_internal_token(own.tokens),
+                tls=internal_client_tls(own.tls),
                 actions=actions,
                 clock=clock,
             )
@@ -88,7 +88,7 @@ class Loop(Client):
     @property
     def progress(self) -> RunProgress:
         """The job's example count, metrics and staleness. Raises the job's error if it has failed."""
-        self._check()
+        self._raise_if_failed()
         return self._run.progress()
 
     @property
@@ -104,7 +104,7 @@ class Loop(Client):
     @property
     def metrics(self) -> ProgressiveMetrics:
         """The progressive validation metrics, from predicting each example before training on it."""
-        self._check()
+        self._raise_if_failed()
         return self._run.metrics
 
     @property
@@ -146,7 +146,7 @@ class Loop(Client):
         except BaseException as error:  # noqa: BLE001  # re-raised by the next call
             self._failure = error
 
-    def _check(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._given is not None and self._given.error is not None:
             raise RunError(
                 f"the events iterable failed with {self._given.error!r}"

@@ -16,14 +16,14 @@ import numpy as np
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import NotFittedError, warn
 from trilith.api.fitted import Fitted
-from trilith.api.frames import Frame, plain_value
-from trilith.api.input_data import input_data
+from trilith.api.frames import Frame, to_plain_value
+from trilith.api.input_data import as_input_data
 from trilith.api.model_keys import (
+    build_job_keys,
     check_keys,
     is_recommender,
-    job_of,
-    keys_of,
-    kind_of,
+    job_from_keys,
+    model_kind,
     require_keys,
     with_default_pairs,
     with_tables_as_source,
@@ -36,7 +36,7 @@ from trilith.ingest.errors import RecordsError
 from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.spec_builder import build_spec
-from trilith.worker.metrics.verdict import verdict_on
+from trilith.worker.metrics.verdict import judge_job
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 _Method = TypeVar("_Method", bound="Callable[..., Any]")
 
 
-def _locked(method: _Method) -> _Method:
+def _with_lock(method: _Method) -> _Method:
     """Make a method of Model wait for calls from other threads. Even predictions write to shared buffers."""
 
     @wraps(method)
@@ -105,7 +105,7 @@ class Model:
         features: Sequence[Any] | Mapping[str, Any] | None = None,
         **keys: Any,
     ) -> None:
-        self._given, self._folder = keys_of(kind, label, time, features, keys), Path.cwd()
+        self._given, self._folder = build_job_keys(kind, label, time, features, keys), Path.cwd()
         check_keys(self._given, self._folder)
         if kind is None and "kind" not in keys.get("model", ()):
             self._given = with_default_pairs(self._given)
@@ -115,7 +115,7 @@ class Model:
         self._services = ""
         self._lock = threading.RLock()
 
-    @_locked
+    @_with_lock
     def fit(self, data: Any, y: Any = None, *, shuffle: bool = True) -> Self:
         """Train a new model in one pass over the data, and return it. `y` holds the labels if `data` does not.
 
@@ -123,13 +123,13 @@ class Model:
 
         Invalid records are skipped with a DataWarning. Too many of them raise UnusableDataError.
         """
-        opened = self._opened(data, y, self._given, shuffle)
-        fitted = Fitted.new(opened, self._given, self._folder, self._varies)
+        opened = self._open_data(data, y, self._given, shuffle)
+        fitted = Fitted.untrained(opened, self._given, self._folder, self._varies)
         fitted.train(opened, is_first=True)
         self._fitted, self._untrained = fitted, None
         return self
 
-    @_locked
+    @_with_lock
     def partial_fit(self, data: Any, y: Any = None, *, shuffle: bool | None = None) -> Self:
         """Train the model further, and return it.
 
@@ -144,22 +144,22 @@ class Model:
         shuffle = not self._given.get("bandit") if shuffle is None else shuffle
         if self._fitted is None:
             return self.fit(data, y, shuffle=shuffle)
-        self._fitted.train(self._opened(data, y, self._keys, shuffle), is_first=False)
+        self._fitted.train(self._open_data(data, y, self._keys, shuffle), is_first=False)
         return self
 
-    @_locked
+    @_with_lock
     def predict(self, data: Any) -> F32:
         """Return one probability or number for each row, in the order of the rows. Extra columns are ignored.
 
         A multi-task model returns one column for each label, and a model with `explode` one value for each
         item. A row with an invalid value gets NaN, with a DataWarning.
         """
-        from trilith.api.inline.predictions import predicted
+        from trilith.api.inline.predictions import predict_chunks
 
-        self._check_predicts()
-        engine = self._engine("predict")
-        opened = input_data(data, self._keys, self._folder)
-        reader, chunks = opened.records(
+        self._check_can_predict()
+        engine = self._require_engine("predict")
+        opened = as_input_data(data, self._keys, self._folder)
+        reader, chunks = opened.open_for_prediction(
             engine.spec.examples, engine.clock.now_us(), engine.event_ts_us
         )
         if reader.lacks_time:
@@ -167,7 +167,7 @@ class Model:
         if reader.lacks_slates:
             warn("the data has no slate column, so all rows are predicted as one slate")
         with one_blas_thread(), progress_line():
-            values, rejected = predicted(engine, reader, chunks)
+            values, rejected = predict_chunks(engine, reader, chunks)
         for row, reason in list(rejected.items())[:1]:
             warn(f"{len(rejected):,} rows cannot be predicted and get NaN; row {row}: {reason}")
         return values if values.shape[1] > 1 else values[:, 0]
@@ -177,13 +177,13 @@ class Model:
 
         A missing key is a missing value. Raises RecordsError if a value is invalid.
         """
-        self._check_predicts()
-        with self._lock:  # @_locked would add a measurable call
-            fitted = self._fitted or self._new_for([_record(x)])
-            found = fitted.single.predict(_record(x))
+        self._check_can_predict()
+        with self._lock:  # @_with_lock would add a measurable call
+            fitted = self._fitted or self._new_model([_to_record(x)])
+            found = fitted.single_records.predict(_to_record(x))
         return dict(zip(fitted.heads, found, strict=True)) if fitted.heads else found[0]
 
-    @_locked
+    @_with_lock
     def choose(
         self,
         context: Mapping[str, Any] | None,
@@ -209,21 +209,26 @@ class Model:
 
         Train on the outcomes with partial_fit or learn_one. Raises BadRequestError or RecordsError.
         """
-        self._check_predicts()
+        self._check_can_predict()
         if not isinstance(candidates, list | tuple):
             frame = Frame(candidates)
             candidates = frame.table(frame.names).to_pylist()
-        shared, records = _record({} if context is None else context), [*map(_record, candidates)]
+        shared, records = (
+            _to_record({} if context is None else context),
+            [*map(_to_record, candidates)],
+        )
         if not records:
             raise RecordsError("there are no candidates to choose from; pass at least one")
-        fitted = self._fitted or self._untrained_for([shared | record for record in records])
-        fitted.flushed()
-        fitted.observe(shared, records)
+        fitted = self._fitted or self._cached_untrained_model(
+            [shared | record for record in records]
+        )
+        fitted.flushed_engine()
+        fitted.record_column_roles(shared, records)
         seed = uuid.uuid4().hex if request_id in (None, "") else str(request_id)
         with one_blas_thread():
             return fitted.chooser.choose(shared, records, places, explore, seed)
 
-    @_locked
+    @_with_lock
     def recommend(
         self,
         user: Any = None,
@@ -258,13 +263,13 @@ class Model:
         """
         from trilith.serving.recommend.messages import recommend_request
 
-        recommender = self._recommender("recommend")
+        recommender = self._require_recommender("recommend")
         if hasattr(user, "items") and all(isinstance(name, str) for name, _ in user.items()):
-            context = _record(user)
+            context = _to_record(user)
         elif np.ndim(user):
             raise SpecError("recommend takes one user; call it once for each user")
         else:
-            context = {} if user is None else {recommender.user_column(): plain_value(user)}
+            context = {} if user is None else {recommender.user_column(): to_plain_value(user)}
         request = recommend_request(
             context,
             k,
@@ -281,7 +286,7 @@ class Model:
         with one_blas_thread():
             return recommender.recommend(request)
 
-    @_locked
+    @_with_lock
     def similar(
         self,
         items: FeatureValue,
@@ -294,18 +299,18 @@ class Model:
         page: str = "",
     ) -> Recommendation:
         """Return the k items most similar to one item or several. See recommend() and PredictClient.similar."""
-        from trilith.serving.recommend.messages import recommend_request, similar_texts
+        from trilith.serving.recommend.messages import recommend_request, similar_to_strings
 
-        recommender = self._recommender("similar")
+        recommender = self._require_recommender("similar")
         request = recommend_request(
-            None if context is None else _record(context),
+            None if context is None else _to_record(context),
             k,
             where,
             exclude,
             max_per=max_per,
             page=page,
         )
-        request.similar_to.extend(similar_texts(items))
+        request.similar_to.extend(similar_to_strings(items))
         with one_blas_thread():
             return recommender.recommend(request)
 
@@ -316,7 +321,7 @@ class Model:
         """
         self._check_label(y)
         with self._lock:
-            fitted, record = self._fitted or self._new_for([_record(x)]), _record(x)
+            fitted, record = self._fitted or self._new_model([_to_record(x)]), _to_record(x)
             if isinstance(y, dict):
                 record.update(y)
             elif y is not None:
@@ -324,7 +329,7 @@ class Model:
             self._fitted = fitted.learn_one(record)
 
     @property
-    @_locked
+    @_with_lock
     def metrics(self) -> dict[str, Any]:
         """The progressive metrics, for which each example was predicted before the model trained on it.
 
@@ -333,7 +338,7 @@ class Model:
         return self._report("metrics").metrics()
 
     @property
-    @_locked
+    @_with_lock
     def history(self) -> pa.Table:
         """The progressive metrics by window of time, as an Arrow table.
 
@@ -351,12 +356,12 @@ class Model:
         """
         return deepcopy({key: value for key, value in self._keys.items() if value != {}})
 
-    @_locked
+    @_with_lock
     def embeddings(self, feature: str) -> pa.Table:
         """Return an Arrow table with a feature's original values (`id`), linear `weight` and `embedding`."""
-        engine = self._engine("embeddings")
+        engine = self._require_engine("embeddings")
         require_keys(self._keys, "Model.embeddings")
-        known = {feature.name: feature for feature in engine.spec.examples.features.with_fids}
+        known = {feature.name: feature for feature in engine.spec.examples.features.fid_features}
         if feature not in known:
             raise SpecError(
                 f"there is no feature {feature} with embeddings{did_you_mean(feature, known)}; there "
@@ -372,12 +377,12 @@ class Model:
             )
         return table
 
-    @_locked
+    @_with_lock
     def digest(self) -> str:
         """Return a hash of the whole model, which equals that of `trilith train --digest` on the same data."""
-        return self._engine("digest").digest()
+        return self._require_engine("digest").digest()
 
-    @_locked
+    @_with_lock
     def save(self, folder: str | os.PathLike[str], *, overwrite: bool = False) -> None:
         """Write the model to a folder, for `trilith.load(folder)` and `trilith serve FOLDER/job.yaml`.
 
@@ -386,7 +391,7 @@ class Model:
 
         overwrite: Delete all earlier checkpoints that are not snapshots already, including newer training.
         """
-        engine = self._engine("save")
+        engine = self._require_engine("save")
         if "://" in os.fspath(folder):
             raise SpecError(f"save() writes a local folder; save there, and copy it to {folder}")
         from trilith.api import saved_folder
@@ -395,36 +400,38 @@ class Model:
         path = Path(folder).expanduser()
         saved_folder.save(engine, self._fitted.job, path, self._services, overwrite=overwrite)
 
-    @_locked
+    @_with_lock
     def report(self) -> str:
         """Return the model's report as an HTML page. A notebook shows it in place of the model."""
         return self._report("report").page(self.settings)
 
-    @_locked
+    @_with_lock
     def __repr__(self) -> str:
-        kind, fitted = kind_of(self._keys), self._fitted
+        kind, fitted = model_kind(self._keys), self._fitted
         if fitted is None:
             return f"<trilith.Model {kind}, not trained>"
-        ledger = fitted.flushed().ledger
+        ledger = fitted.flushed_engine().ledger
         features = (feature for feature in self._keys["features"] if feature["name"] != INTERCEPT)
         kinds = ", ".join(f"{feature['name']} ({feature['kind']})" for feature in features)
-        verdict = verdict_on(ledger.metrics).text
+        verdict = judge_job(ledger.metrics).text
         return f"<trilith.Model {kind} on {kinds}; {ledger.examples:,} examples. {verdict}>"
 
-    @_locked
+    @_with_lock
     def _repr_html_(self) -> str | None:
-        if self._fitted is None or self._fitted.flushed().ledger.metrics.is_empty:
+        if self._fitted is None or self._fitted.flushed_engine().ledger.metrics.is_empty:
             return None
         # The frame keeps the report's styles apart from those of the notebook.
         page = html.escape(self.report())
         return f'<iframe srcdoc="{page}" style="width:100%;height:920px;border:0"></iframe>'
 
-    @_locked
+    @_with_lock
     def __getstate__(self) -> dict[str, Any]:
         from trilith.api.inline import saving
 
         fitted = self._fitted
-        model = None if fitted is None else (fitted.keys, saving.copy_of(fitted.flushed()))
+        model = (
+            None if fitted is None else (fitted.keys, saving.copy_state(fitted.flushed_engine()))
+        )
         return {
             "given": self._given,
             "folder": self._folder,
@@ -439,32 +446,34 @@ class Model:
             from trilith.api.inline import saving
 
             keys, copy = state["model"]
-            job = job_of(with_tables_as_source(keys), self._folder)
-            engine = saving.from_copy(build_spec(job), copy, SystemClock())
+            job = job_from_keys(with_tables_as_source(keys), self._folder)
+            engine = saving.engine_from_copy(build_spec(job), copy, SystemClock())
             self._fitted = Fitted(keys, job, engine, self._given)
 
     @property
     def _keys(self) -> Keys:
         return self._given if self._fitted is None else self._fitted.keys
 
-    def _repeat(self, data: Any) -> None:
+    def _train_another_pass(self, data: Any) -> None:
         """Make another pass over the table of fit(). partial_fit() would count a tiny table as new."""
         if self._fitted is not None:
-            self._fitted.train(self._opened(data, None, self._keys, shuffle=False), is_first=True)
+            self._fitted.train(
+                self._open_data(data, None, self._keys, shuffle=False), is_first=True
+            )
 
-    def _engine(self, wanted: str) -> Engine:
+    def _require_engine(self, wanted: str) -> Engine:
         if self._fitted is None:
             raise NotFittedError(
                 f"{wanted} needs a trained model; call fit, partial_fit or learn_one"
             )
-        return self._fitted.flushed()
+        return self._fitted.flushed_engine()
 
-    def _recommender(self, wanted: str) -> InlineRecommender:
-        self._engine(wanted)
+    def _require_recommender(self, wanted: str) -> InlineRecommender:
+        self._require_engine(wanted)
         assert self._fitted is not None  # noqa: S101  # it has an engine
         return self._fitted.recommender
 
-    def _check_predicts(self) -> None:
+    def _check_can_predict(self) -> None:
         if is_recommender(self._given):  # reading the table for each record would be too slow
             require_keys(self._given, "Model.predict")
 
@@ -475,14 +484,14 @@ class Model:
     def _report(self, wanted: str) -> ModelReport:
         from trilith.api.model_report import ModelReport
 
-        engine = self._engine(wanted)
+        engine = self._require_engine(wanted)
         if self._fitted is not None and self._fitted.single_calls:
             self._fitted.check_metrics()
         return ModelReport(engine)
 
-    def _opened(self, data: Any, y: Any, keys: Keys, shuffle: bool) -> TableData | FileData:
+    def _open_data(self, data: Any, y: Any, keys: Keys, shuffle: bool) -> TableData | FileData:
         self._check_label(y)
-        opened = input_data(data, keys, self._folder)
+        opened = as_input_data(data, keys, self._folder)
         if isinstance(opened, TableData):
             opened.shuffles = shuffle
         if isinstance(y, str):
@@ -493,20 +502,20 @@ class Model:
             opened.frame.add(keys["label"]["column"], y)
         return opened
 
-    def _untrained_for(self, records: list[dict[str, Any]]) -> Fitted:
+    def _cached_untrained_model(self, records: list[dict[str, Any]]) -> Fitted:
         """Return a cached untrained model. Its feature kinds do not bind the first training."""
         types = {name: type(value) for record in records for name, value in record.items()}
         if self._untrained is None or self._untrained[0] != types:
-            self._untrained = types, self._new_for(records)
+            self._untrained = types, self._new_model(records)
         return self._untrained[1]
 
-    def _new_for(self, records: list[dict[str, Any]]) -> Fitted:
+    def _new_model(self, records: list[dict[str, Any]]) -> Fitted:
         """Return an untrained model whose feature kinds come from these records."""
         data = TableData(records, self._given, self._folder)
-        return Fitted.new(data, self._given, self._folder, self._varies)
+        return Fitted.untrained(data, self._given, self._folder, self._varies)
 
 
-def _record(x: Any) -> dict[str, Any]:
+def _to_record(x: Any) -> dict[str, Any]:
     if type(x) is dict:  # most records need no conversion
         for name, value in x.items():
             if type(name) is not str or (type(value) is not str and type(value) is not int):
@@ -517,4 +526,4 @@ def _record(x: Any) -> dict[str, Any]:
         raise RecordsError(
             f"a record must be a mapping such as {{'user': 7}}; found {type(x).__name__}"
         )
-    return {str(name): plain_value(value) for name, value in x.items()}
+    return {str(name): to_plain_value(value) for name, value in x.items()}

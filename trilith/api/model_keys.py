@@ -13,10 +13,10 @@ import numpy as np
 
 from trilith.base.errors import SpecError
 from trilith.job.recipe.definition import DATA_FOLDER
-from trilith.job.schema.compatibility import require
+from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import Document
 from trilith.job.schema.events import LabelSection
-from trilith.job.schema.job_file import checked_job, job_schema
+from trilith.job.schema.job_file import job_schema, validate_job
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.models import MODELS
 
@@ -31,14 +31,14 @@ DEFAULT_LABEL = "label"
 IN_ORDER = {"records_per_s": 1}
 
 
-def plain_keys(value: Any) -> Any:
+def to_json_types(value: Any) -> Any:
     """Return a setting with only the types of JSON. A function or class becomes MODULE:NAME."""
     if isinstance(value, Mapping):
-        return {str(key): plain_keys(item) for key, item in value.items()}
+        return {str(key): to_json_types(item) for key, item in value.items()}
     if isinstance(value, np.generic):
-        return plain_keys(value.item())
+        return to_json_types(value.item())
     if isinstance(value, list | tuple | range | KeysView) or hasattr(value, "__array__"):
-        return [plain_keys(item) for item in value]
+        return [to_json_types(item) for item in value]
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if isinstance(value, timedelta):
@@ -58,19 +58,19 @@ def plain_keys(value: Any) -> Any:
     return value
 
 
-def job_of(keys: Keys, folder: Path, name: str = "Model") -> LoadedJob:
+def job_from_keys(keys: Keys, folder: Path, name: str = "Model") -> LoadedJob:
     """Validate job keys. Paths are relative to `folder`. Raises JobFileError."""
-    return checked_job(Document(name, folder, keys, {}), os.environ)
+    return validate_job(Document(name, folder, keys, {}), os.environ)
 
 
 def require_keys(keys: Keys, use: str, error: type[Exception] = SpecError) -> None:
     """Raise `error` if the compatibility table rejects this use of a Model."""
-    require(Document("Model", Path(), keys, {}), use, error)
+    require_compatible(Document("Model", Path(), keys, {}), use, error)
 
 
-def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Keys:
+def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Keys:
     """Return the job keys for the arguments of Model. Features may still lack their kinds. Raises SpecError."""
-    kind, label, time, features, others = plain_keys([kind, label, time, features, others])
+    kind, label, time, features, others = to_json_types([kind, label, time, features, others])
     if kind is None:
         kind = "logistic" if others.get("bandit") else "fm"
     keys: Keys = {"job": "model", "source": {}, "model": as_section(kind, "kind")}
@@ -83,7 +83,7 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
             else as_section(label, "column")
         )
     if features is not None:
-        keys["features"] = _entries(features)
+        keys["features"] = _feature_entries(features)
     options: Any = MODELS.get(str(keys["model"].get("kind")))
     if options is None:
         found = keys["model"].get("kind")
@@ -96,7 +96,7 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
         **dict.fromkeys(_LABEL_KEYS, "label"),
         **dict.fromkeys(schema["properties"]),
     }
-    context = _entries(others.pop("context", ())) if is_recommender(keys) else []
+    context = _feature_entries(others.pop("context", ())) if is_recommender(keys) else []
     for name, value in others.items():
         require_keys({name: True}, "Model")
         if name not in homes:
@@ -126,12 +126,12 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
     return keys
 
 
-def kind_of(keys: Keys) -> str:
+def model_kind(keys: Keys) -> str:
     return "bandit" if keys.get("bandit") else str(keys["model"].get("kind"))
 
 
 def is_recommender(keys: Keys) -> bool:
-    return kind_of(keys) == "recommender"
+    return model_kind(keys) == "recommender"
 
 
 def _with_recommender_defaults(keys: Keys, context: list[Keys]) -> Keys:
@@ -157,7 +157,7 @@ def check_keys(keys: Keys, folder: Path) -> None:
     features = entries or [{"name": "item", "kind": "categorical"}]
     # A bandit refers to features, so it is checked once all of them are known.
     unknown = {} if entries == keys.get("features") else {"bandit": None}
-    job_of(with_tables_as_source({**keys, "features": features, **unknown}), folder)
+    job_from_keys(with_tables_as_source({**keys, "features": features, **unknown}), folder)
 
 
 def with_default_pairs(keys: Keys) -> Keys:
@@ -182,7 +182,7 @@ def as_section(value: Any, key: str) -> Keys:
     return value if isinstance(value, dict) else {key: value if value is None else str(value)}
 
 
-def _entries(features: Any) -> list[Keys]:
+def _feature_entries(features: Any) -> list[Keys]:
     if isinstance(features, dict):
         return [{"name": name, **as_section(entry, "kind")} for name, entry in features.items()]
     listed = [features] if isinstance(features, str) else features

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 import yaml
 
-from trilith.api.model_keys import kind_of
+from trilith.api.model_keys import model_kind
 from trilith.model.assembly.event_time import OffsetClock
-from trilith.tools.report.outcome import outcome
+from trilith.tools.report.outcome import run_results
 from trilith.tools.report.page import render_page
 from trilith.tools.report.run import Run
 from trilith.tools.report.run_page import run_page
@@ -31,7 +31,9 @@ class ModelReport:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._outcome = outcome(engine.spec.name, engine.progress(), engine.ledger.metrics, None)
+        self._outcome = run_results(
+            engine.spec.name, engine.progress(), engine.ledger.metrics, None
+        )
 
     def metrics(self) -> dict[str, Any]:
         return {key: value for key, value in self._outcome.items() if key not in _OF_A_RUN}
@@ -62,5 +64,5 @@ class ModelReport:
             record_us=clock.step_us if isinstance(clock, OffsetClock) else None,
         )
         shown = {key: found[key] for key in found if key not in _OF_WORKERS}
-        subtitle = f"{kind_of(settings)}, trained on {found['examples']:,} examples"
+        subtitle = f"{model_kind(settings)}, trained on {found['examples']:,} examples"
         return render_page(run_page(run, shown, subtitle=subtitle))

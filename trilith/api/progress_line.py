@@ -25,21 +25,21 @@ def progress_line(examples: Callable[[], int] = lambda: 0) -> Iterator[Callable[
     due_s = clock.monotonic_s() + _FIRST_S
     is_watched = "ipykernel" in sys.modules or bool(sys.stderr and sys.stderr.isatty())
 
-    def write(text: str) -> None:
+    def write_line(text: str) -> None:
         nonlocal width
         if is_watched and (text or width):
             sys.stderr.write(f"\r{text:{width}}\r")
             sys.stderr.flush()
             width = len(text)
 
-    def show() -> None:
+    def show_progress() -> None:
         nonlocal due_s
         if (now_s := clock.monotonic_s()) >= due_s:
             due_s = now_s + _EVERY_S
-            write(f"training: {examples():,} examples")
+            write_line(f"training: {examples():,} examples")
 
     try:
-        with on_first_compile(write):
-            yield show
+        with on_first_compile(write_line):
+            yield show_progress
     finally:
-        write("")
+        write_line("")

@@ -23,12 +23,12 @@ import pyarrow.parquet as pq
 import xxhash
 
 from trilith.api.errors import warn
-from trilith.api.saved_job import EMPTY, HEADER, MARK, job_text, source_folder
+from trilith.api.saved_job import EMPTY, HEADER, MARK, render_job_file, source_folder
 from trilith.base.errors import SpecError, StoreError
 from trilith.base.interrupts import deferred_interrupts
-from trilith.engine.storing import to_store
+from trilith.engine.storing import save_engine_to_store
 from trilith.job.model_spec import source_columns
-from trilith.job.recipe.definition import DATA_FOLDER, code_of, definition_of
+from trilith.job.recipe.definition import DATA_FOLDER, imported_names, model_definition
 from trilith.ps.store.definition import Definition, read_definition
 from trilith.ps.store.opening import open_location
 
@@ -52,18 +52,18 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
     earlier = file.read_text("utf-8-sig", "replace") if file.is_file() else ""
     for name in (JOB, STORE, _RECORD) if MARK not in earlier else ():
         if (folder / name).exists():
-            raise _foreign(folder / name)
+            raise _foreign_file_error(folder / name)
     previous = "" if earlier == HEADER else earlier
     source = source_folder(folder, previous)
-    text = job_text(_keys(engine, job, source), previous, services)
+    text = render_job_file(_saved_job_keys(engine, job, source), previous, services)
     folder.mkdir(parents=True, exist_ok=True)
     with deferred_interrupts(), TemporaryDirectory(prefix=".saving-", dir=folder) as temporary:
-        stage, own = Path(temporary), _own_files(folder)
+        stage, own = Path(temporary), _unmodified_files(folder)
         _write_files(engine, job, stage, folder, source)
-        new = _hashes(stage, (str(path.relative_to(stage)) for path in stage.rglob("*")))
-        for name, found in _hashes(folder, new.keys() - own.keys()).items():
+        new = _hash_files(stage, (str(path.relative_to(stage)) for path in stage.rglob("*")))
+        for name, found in _hash_files(folder, new.keys() - own.keys()).items():
             if found != new.pop(name):
-                raise _foreign(folder / name)
+                raise _foreign_file_error(folder / name)
         # Without a record, a user's file may only look like saved IDs, so none is deleted.
         deletes = (folder / _RECORD).exists()
         if not earlier:
@@ -72,13 +72,17 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
             (stage / JOB).write_text(text, encoding="utf-8")
             if earlier:
                 shutil.copymode(file, stage / JOB)
-            new |= _hashes(stage, [JOB])
-        _record(folder, stage, [*own.items(), *new.items()])
-        definition = Definition(json.dumps(definition_of(job)), str(folder.absolute()))
-        with to_store(engine, str(folder / STORE), definition, warn, overwrite=overwrite) as kept:
+            new |= _hash_files(stage, [JOB])
+        _write_file_record(folder, stage, [*own.items(), *new.items()])
+        definition = Definition(json.dumps(model_definition(job)), str(folder.absolute()))
+        with save_engine_to_store(
+            engine, str(folder / STORE), definition, warn, overwrite=overwrite
+        ) as kept:
             is_edited = previous and JOB not in own
             if text != earlier and (kept or is_edited):
-                file = Path(shutil.copy(file, folder / f"job-{_hashes(folder, [JOB])[JOB]}.yaml"))
+                file = Path(
+                    shutil.copy(file, folder / f"job-{_hash_files(folder, [JOB])[JOB]}.yaml")
+                )
             for name in new:
                 (folder / name).parent.mkdir(parents=True, exist_ok=True)
                 (stage / name).replace(folder / name)
@@ -88,7 +92,7 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
                     (folder / name).unlink()
                 del own[name]
             (folder / IDS).mkdir(exist_ok=True)
-            _record(folder, stage, (own | new).items())
+            _write_file_record(folder, stage, (own | new).items())
     if source != DATA_FOLDER and not previous:
         warn(
             f"{folder / DATA_FOLDER} has other files, so the saved job trains on those that you add to "
@@ -105,43 +109,47 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
 
 def read_ids(folder: Path) -> dict[str, Any]:
     """Return the original IDs that were saved in a folder, by feature."""
-    files = (folder / name for name in _own_files(folder) if name.startswith(f"{IDS}/"))
+    files = (folder / name for name in _unmodified_files(folder) if name.startswith(f"{IDS}/"))
     return {unquote(path.stem): pq.read_table(path).column(0).combine_chunks() for path in files}
 
 
-def _own_files(folder: Path) -> dict[str, str]:
+def _unmodified_files(folder: Path) -> dict[str, str]:
     """Return the hashes of the files that save() wrote and nobody has changed, by relative path."""
     with suppress(OSError, ValueError, TypeError):
         listed = json.loads((folder / _RECORD).read_text())
-        found = _hashes(folder, (name for name, _ in listed if ".." not in Path(name).parts))
+        found = _hash_files(folder, (name for name, _ in listed if ".." not in Path(name).parts))
         return {name: digest for name, digest in found.items() if [name, digest] in listed}
     # Release cf08d55 kept no record, so its files follow from the stored definition.
     with suppress(StoreError, SpecError):
         if (folder / STORE).is_dir():
             keys = json.loads(read_definition(open_location(str(folder / STORE))).text)
-            files = _hashes(folder, (_ids_file(feature["name"]) for feature in keys["features"]))
+            files = _hash_files(
+                folder, (_ids_file(feature["name"]) for feature in keys["features"])
+            )
             names = [path for path in files if pq.read_schema(folder / path).names == ["id"]]
-            names += [str(path) for name in code_of(keys) for path in _module_files(name, folder)]
-            return _hashes(folder, [*names, f"{DATA_FOLDER}/{EMPTY}"])
+            names += [
+                str(path) for name in imported_names(keys) for path in _module_files(name, folder)
+            ]
+            return _hash_files(folder, [*names, f"{DATA_FOLDER}/{EMPTY}"])
     return {}
 
 
-def _hashes(folder: Path, names: Iterable[str]) -> dict[str, str]:
+def _hash_files(folder: Path, names: Iterable[str]) -> dict[str, str]:
     present = (name for name in names if (folder / name).is_file())
     return {name: xxhash.xxh3_64_hexdigest((folder / name).read_bytes()) for name in present}
 
 
-def _record(folder: Path, stage: Path, files: Iterable[tuple[str, str]]) -> None:
+def _write_file_record(folder: Path, stage: Path, files: Iterable[tuple[str, str]]) -> None:
     (stage / _RECORD).write_text(json.dumps(sorted(files)))
     (stage / _RECORD).replace(folder / _RECORD)
 
 
-def _foreign(path: Path) -> SpecError:
+def _foreign_file_error(path: Path) -> SpecError:
     return SpecError(f"save() did not write {path}, and would replace it; choose another folder")
 
 
-def _keys(engine: Engine, job: LoadedJob, source: str) -> Keys:
-    keys, root = definition_of(job), job.document.root
+def _saved_job_keys(engine: Engine, job: LoadedJob, source: str) -> Keys:
+    keys, root = model_definition(job), job.document.root
     keys["source"]["path"] = source
     keys |= {name: root[name] for name in ("serve", "guard", "cluster") if name in root}
     keys["features"] = [
@@ -156,18 +164,18 @@ def _keys(engine: Engine, job: LoadedJob, source: str) -> Keys:
 def _write_files(engine: Engine, job: LoadedJob, stage: Path, folder: Path, source: str) -> None:
     """Write the empty source, the IDs and the model's Python modules to `stage`, on their way to `folder`."""
 
-    def staged(name: str | Path) -> Path:
+    def staging_path(name: str | Path) -> Path:
         (stage / name).parent.mkdir(parents=True, exist_ok=True)
         return stage / name
 
     draw = job.settings.negatives and job.settings.negatives.draw
     columns = source_columns(engine.spec.examples, engine.spec.train)
     empty = dict.fromkeys([*columns, *(draw.columns if draw else ())], pa.array([], pa.string()))
-    pq.write_table(pa.table(empty), staged(f"{source}/{EMPTY}"))
-    engine.ids.settle()
+    pq.write_table(pa.table(empty), staging_path(f"{source}/{EMPTY}"))
+    engine.ids.flush()
     for name, values in engine.ids.values.items():
-        pq.write_table(pa.table({"id": values}), staged(_ids_file(name)))
-    for name in code_of(job.document.root):
+        pq.write_table(pa.table({"id": values}), staging_path(_ids_file(name)))
+    for name in imported_names(job.document.root):
         if name.startswith("__main__:"):
             warn(
                 f"{name} is defined in the main script or notebook, so other programs cannot load the "
@@ -175,7 +183,7 @@ def _write_files(engine: Engine, job: LoadedJob, stage: Path, folder: Path, sour
             )
         for path in _module_files(name, job.code_folder):
             if (job.code_folder / path.parts[0]).resolve() not in folder.resolve().parents:
-                shutil.copy(job.code_folder / path, staged(path))
+                shutil.copy(job.code_folder / path, staging_path(path))
 
 
 def _ids_file(feature: str) -> str:

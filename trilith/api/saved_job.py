@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from trilith.base.errors import SpecError
-from trilith.job.recipe.definition import DATA_FOLDER, without_definition
-from trilith.job.schema.document import without_variables
+from trilith.job.recipe.definition import DATA_FOLDER, runtime_keys
+from trilith.job.schema.document import escape_variables
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -42,13 +42,13 @@ class _Dumper(yaml.SafeDumper):
         if not isinstance(data, str):
             return super().represent_data(data)
         style = None if data[:1].isalpha() else "'"
-        return self.represent_scalar("tag:yaml.org,2002:str", without_variables(data), style)
+        return self.represent_scalar("tag:yaml.org,2002:str", escape_variables(data), style)
 
 
-def job_text(keys: Keys, earlier: str, services: str) -> str:
+def render_job_file(keys: Keys, earlier: str, services: str) -> str:
     """Return a job file with these keys, and the other keys of an earlier file or else `services`. Raises SpecError."""
-    old = _sections(earlier or services)
-    others, merged = without_definition(old), dict(keys)
+    old = _parse_sections(earlier or services)
+    others, merged = runtime_keys(old), dict(keys)
     if earlier and ("source" in old or "join" in old):
         source = merged.pop("source")
         if own := {key: source[key] for key in source if key not in ("format", "path")}:
@@ -56,7 +56,7 @@ def job_text(keys: Keys, earlier: str, services: str) -> str:
     for name, value in others.items():
         is_shared = isinstance(value, dict) and isinstance(merged.get(name), dict)
         merged[name] = value | merged[name] if is_shared else value
-    text = _header(keys["source"]["path"]) + _dumped(merged)
+    text = _job_file_header(keys["source"]["path"]) + _dump_yaml(merged)
     first, second = (yaml.load(document, yaml.BaseLoader) for document in (earlier, text))  # noqa: S506  # only strings
     return earlier if first == second and earlier.startswith(MARK) else text
 
@@ -64,20 +64,20 @@ def job_text(keys: Keys, earlier: str, services: str) -> str:
 def source_folder(folder: Path, earlier: str) -> str:
     """Return the name of a saved job's folder for new data. A folder that already has other files is skipped."""
     name = DATA_FOLDER
-    while _header(name) not in earlier and not (folder / name / EMPTY).exists():
+    while _job_file_header(name) not in earlier and not (folder / name / EMPTY).exists():
         if not ((folder / name).is_file() or any((folder / name).glob("[!._]*"))):
             break
         name = _PREFIX + name
     return name
 
 
-def _header(source: str) -> str:
+def _job_file_header(source: str) -> str:
     return HEADER.replace(f"{DATA_FOLDER}/", f"{source}/")
 
 
-def services_of(file: Path) -> str:
-    """Return the sections of a job file that job_text() should keep for its model in any folder."""
-    old = _sections(file.read_text(encoding="utf-8"))
+def read_services(file: Path) -> str:
+    """Return the sections of a job file that render_job_file() should keep for its model in any folder."""
+    old = _parse_sections(file.read_text(encoding="utf-8"))
     kept = {name: old[name] for name in _SERVICES if isinstance(old.get(name), dict)}
     for name, key in (("serve", "impressions"), ("store", "url")):
         kept.get(name, {}).pop(key, None)
@@ -86,32 +86,32 @@ def services_of(file: Path) -> str:
     if str(path).replace(_PREFIX, "") == DATA_FOLDER:
         kept["source"] = {key: source[key] for key in ("follow",) if key in source}
     for node in (value for section in kept.values() for value in section.values()):
-        _make_absolute(node, file.resolve().parent)
-    return _dumped(kept)
+        _make_paths_absolute(node, file.resolve().parent)
+    return _dump_yaml(kept)
 
 
-def _sections(text: str) -> Keys:
+def _parse_sections(text: str) -> Keys:
     """Return the first two levels of a job file as dicts."""
 
-    def opened(node: Any) -> Any:
+    def node_to_dict(node: Any) -> Any:
         is_mapping = isinstance(node, yaml.MappingNode)
         return {key.value: value for key, value in node.value} if is_mapping else node
 
     try:
-        root = opened(yaml.compose(text, yaml.SafeLoader)) or {}
-        return {name: opened(node) for name, node in root.items()}
+        root = node_to_dict(yaml.compose(text, yaml.SafeLoader)) or {}
+        return {name: node_to_dict(node) for name, node in root.items()}
     except (yaml.YAMLError, AttributeError, TypeError) as error:
         raise SpecError(
             "the folder's job.yaml is not valid YAML; correct it, or choose another folder"
         ) from error
 
 
-def _make_absolute(node: Any, folder: Path) -> None:
+def _make_paths_absolute(node: Any, folder: Path) -> None:
     for child in node.value if isinstance(node, yaml.SequenceNode) else [node]:
         for key, path in child.value if isinstance(child, yaml.MappingNode) else ():
             if key.value in _PATH_KEYS and path.tag.endswith("str") and path.value[:1] not in "$~":
                 path.value = str(folder / path.value)
 
 
-def _dumped(keys: Keys) -> str:
+def _dump_yaml(keys: Keys) -> str:
     return yaml.dump(keys, Dumper=_Dumper, sort_keys=False, default_flow_style=None, width=100)

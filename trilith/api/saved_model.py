@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.api.saved_folder import IDS, JOB
-from trilith.api.saved_job import services_of
+from trilith.api.saved_job import read_services
 from trilith.base.errors import FileMissingError, NoStoreError, SpecError, TrilithError
 from trilith.job import load_job
-from trilith.job.recipe.definition import code_of, definition_of
+from trilith.job.recipe.definition import imported_names, model_definition
 from trilith.job.schema.document import read_document, url_or_path
 from trilith.ps.store.definition import read_definition
 from trilith.ps.store.opening import open_location
@@ -36,15 +36,15 @@ class Found(NamedTuple):
     services: str = ""
 
 
-def find(path: str, job: str | None) -> Found:
+def find_model(path: str, job: str | None) -> Found:
     """Find a model, given a saved folder, a job file or a store. Raises JobFileError, SpecError or StoreError."""
     url = url_or_path(path, Path.cwd())
     if job is not None:
-        return _of_job(load_job(job), url)
+        return _model_from_job(load_job(job), url)
     if "://" not in url:
         file = Path(url, JOB) if Path(url).is_dir() else Path(url)
         if file.is_file():
-            return _of_job(load_job(file), None)
+            return _model_from_job(load_job(file), None)
         if not Path(url).exists():
             raise SpecError(f"{path} does not exist; pass a saved model, a job file or a store")
     with suppress(FileMissingError):
@@ -54,8 +54,8 @@ def find(path: str, job: str | None) -> Found:
         return Found(
             json.loads(stored.text), Path(url).parent if is_saved else Path(stored.folder), url
         )
-    for file in _job_files_of(url):
-        return _of_job(load_job(file), url)
+    for file in _job_files_naming_store(url):
+        return _model_from_job(load_job(file), url)
     raise SpecError(
         f"{path} is not a saved model, or is a store that does not record its model's settings; pass "
         "the job file too: trilith.load(STORE, job=FILE)"
@@ -64,29 +64,31 @@ def find(path: str, job: str | None) -> Found:
 
 def reject_code(job: LoadedJob) -> None:
     """Raise SpecError if a model or its base model names Python code."""
-    names, base = code_of(job.document.root), job.settings.base
+    names, base = imported_names(job.document.root), job.settings.base
     if base is not None:
-        names += code_of(load_job(job.document.path(base.job)).document.root)
+        names += imported_names(load_job(job.document.resolve_path(base.job)).document.root)
     if names:
         raise SpecError(
             f"loading this model would run {', '.join(names)}; if you trust it, pass allow_code=True"
         )
 
 
-def _of_job(job: LoadedJob, store: str | None) -> Found:
+def _model_from_job(job: LoadedJob, store: str | None) -> Found:
     if store is None and job.settings.store is None:
         raise NoStoreError("loading a model")
     store = store or url_or_path(job.settings.store.url, job.document.folder)  # type: ignore[union-attr]
-    return Found(definition_of(job), job.code_folder, store, services_of(Path(job.document.file)))
+    return Found(
+        model_definition(job), job.code_folder, store, read_services(Path(job.document.file))
+    )
 
 
-def _job_files_of(store: str) -> Iterator[Path]:
+def _job_files_naming_store(store: str) -> Iterator[Path]:
     """Yield the job files near a store, or in the working directory, that name it."""
     above = () if "://" in store else Path(store).resolve().parents[:_FOLDERS_ABOVE]
     for file in (path for folder in (*above, Path.cwd()) for path in sorted(folder.glob("*.y*ml"))):
         with suppress(TrilithError):
             document = read_document(file, os.environ)
-            named = document.at(("store", "url"))
+            named = document.value_at(("store", "url"))
             if isinstance(named, str) and os.path.realpath(
                 url_or_path(named, document.folder)
             ) == os.path.realpath(store):

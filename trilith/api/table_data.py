@@ -9,28 +9,28 @@ import pyarrow as pa
 
 from trilith.api.errors import warn
 from trilith.api.frames import Frame
-from trilith.api.inferred_features import with_kinds
-from trilith.api.model_keys import job_of, with_tables_as_source
-from trilith.ingest.arrow import one_batch
+from trilith.api.inferred_features import infer_kinds
+from trilith.api.model_keys import job_from_keys, with_tables_as_source
+from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.sources.drawn_negatives import with_negatives
 from trilith.ingest.sources.memory import TABLE_PREFIX, MemorySource
-from trilith.ingest.sources.stored_columns import locate
-from trilith.ingest.stream.hashing import mixed
-from trilith.job.data_notes.ids import rounded_ids
-from trilith.job.data_notes.notes import data_notes
-from trilith.job.data_notes.slates import undeclared_slates
+from trilith.ingest.sources.stored_columns import find_column
+from trilith.ingest.stream.hashing import salted_hash
+from trilith.job.data_notes.ids import check_rounded_ids
+from trilith.job.data_notes.notes import collect_data_warnings
+from trilith.job.data_notes.slates import slate_warnings
 from trilith.job.model_spec import ModelSpec, source_columns
-from trilith.job.planner import resolve
-from trilith.job.recipe.examples import event_time_of
+from trilith.job.planner import resolve_plan
+from trilith.job.recipe.examples import resolve_event_time
 from trilith.job.schema.columns import named_columns
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.assembly.explode import LABEL
-from trilith.model.columns.arrow import plain
+from trilith.model.columns.arrow import simplify
 from trilith.model.columns.missing import USUAL_MISSING
-from trilith.model.columns.values import identifiers
+from trilith.model.columns.values import to_identifiers
 from trilith.model.features.rows import InputRows
 from trilith.model.features.slates import slate_keys
 from trilith.model.fids import column_fids
@@ -56,7 +56,7 @@ _MOST_WINDOWS = 500
 FEW_ROWS = 32
 
 
-def offsets_of(job: LoadedJob, rows: int) -> int:
+def stream_offsets(job: LoadedJob, rows: int) -> int:
     """Return the number of stream offsets that a table takes, with the negatives that are drawn for it."""
     draw = job.settings.negatives and job.settings.negatives.draw
     return rows * (1 + draw.per_record if draw else 1)
@@ -73,59 +73,61 @@ class TableData:
         self._order: Any = None
 
     def keys_with_kinds(self, varies: Keys) -> Keys:
-        keys = with_kinds(self._keys, self.frame.names, self._sample, varies, are_texts=False)
+        keys = infer_kinds(
+            self._keys, self.frame.names, self._sample_column, varies, are_texts=False
+        )
         name = keys.get("event_time", {}).get("column")
-        times = self._whole(name) if name and self._has(name) else None
+        times = self._read_column(name) if name and self._has_column(name) else None
         return with_window(keys, self._folder, times, self.frame.rows)
 
     def plan(self, job: LoadedJob) -> Plan:
         """Return the plan of a job that reads this table. Raises JobFileError or SourceSpecError."""
         slate = job.settings.slate_column
-        first = self._source(job, [*named_columns(job), *filter(None, [slate])])
-        return resolve(job, source=self._with_negatives(job, first))
+        first = self._build_source(job, [*named_columns(job), *filter(None, [slate])])
+        return resolve_plan(job, source=self._with_negatives(job, first))
 
     def source(self, job: LoadedJob, spec: ModelSpec, suffix: str = "") -> Source:
         """Return the table as a source. `suffix` tells it apart from equal tables."""
         draw = job.settings.negatives and job.settings.negatives.draw
         names = [*source_columns(spec.examples, spec.train)]
         names = [name for name in (*names, *draw.columns) if name != LABEL] if draw else names
-        for name in self._omitted(spec.examples, names):
+        for name in self._omitted_columns(spec.examples, names):
             self.frame.add(name, pa.nulls(self.frame.rows))
-        self._check(names)
-        source = self._source(job, [*names, *spec.examples.optional_columns])
-        for note in rounded_ids(spec.examples.features, source.table):
+        self._check_columns(names)
+        source = self._build_source(job, [*names, *spec.examples.optional_columns])
+        for note in check_rounded_ids(spec.examples.features, source.table):
             warn(note)
         if self.shuffles and job.settings.event_time is None:
-            source.name = _name_in_any_order(source.table) or source.name
+            source.name = _order_independent_name(source.table) or source.name
         source.name += suffix
         return self._with_negatives(job, source)
 
     def notes(self, job: LoadedJob, spec: ModelSpec, source: Source) -> list[str]:
         """Return warnings about the first records of the table's source."""
-        notes = data_notes(job, spec.examples, source, workers=spec.train.workers)
+        notes = collect_data_warnings(job, spec.examples, source, workers=spec.train.workers)
         if isinstance(source, MemorySource):  # a table has no preview
-            notes += undeclared_slates(spec.examples, (x.columns for x in source.read("", 0)))
+            notes += slate_warnings(spec.examples, (x.columns for x in source.read("", 0)))
         return notes
 
-    def records(
+    def open_for_prediction(
         self, examples: ExampleSpec, now_us: int, trained_until_us: int
     ) -> tuple[ExampleReader, Iterator[EventChunk]]:
         """Return the table's rows for prediction, in their own order."""
         from trilith.tools.scoring.records import ExampleReader
 
         wanted = [*examples.columns, *examples.optional_columns]
-        available = [name for name in wanted if self._has(name)]
-        reader = ExampleReader(examples, available, now_us, trained_until_us, has=self._has)
+        available = [name for name in wanted if self._has_column(name)]
+        reader = ExampleReader(examples, available, now_us, trained_until_us, has=self._has_column)
         if self.frame.names or self.frame.rows:  # an empty list of records has no columns
-            self._check(required_columns(reader, examples))
+            self._check_columns(required_columns(reader, examples))
         table = self.frame.table(reader.columns)
-        for name in (name for name in reader.columns if not self._has(name)):
+        for name in (name for name in reader.columns if not self._has_column(name)):
             table = table.append_column(name, pa.nulls(table.num_rows))
-        for note in rounded_ids(examples.features, table):
+        for note in check_rounded_ids(examples.features, table):
             warn(note)
         return reader, MemorySource(table, reader.columns).read("", 0)
 
-    def fractions(self, names: Iterable[str]) -> dict[str, float | None]:
+    def fractional_parts(self, names: Iterable[str]) -> dict[str, float | None]:
         """Return a record of all columns, with the largest fractional part of the floats among `names`."""
         table = self.frame.table(names)
         floats = (field.name for field in table.schema if pa.types.is_floating(field.type))
@@ -134,39 +136,49 @@ class TableData:
 
     def check_label(self, label: EventWeights, unread: set[str]) -> None:
         """Raise SourceSpecError or warn if one of the `unread` columns may be a feed's missing label."""
-        if label.click is not None and unread and not self._has(click := label.click.column):
-            self._check([click] if did_you_mean(click, unread) else [])
-            if self._has(label.user) or self._has(label.guest or label.user):
+        if label.click is not None and unread and not self._has_column(click := label.click.column):
+            self._check_columns([click] if did_you_mean(click, unread) else [])
+            if self._has_column(label.user) or self._has_column(label.guest or label.user):
                 warn(
                     f"the data has no column {click}, so its rows are positive events; if {min(unread)} is the label, rename it"
                 )
 
-    def _omitted(self, examples: ExampleSpec, names: Sequence[str]) -> list[str]:
+    def _omitted_columns(self, examples: ExampleSpec, names: Sequence[str]) -> list[str]:
         """Return the absent columns that events or a catalog need not have, unless they seem misspelled."""
-        unknown, label, may = {*self.frame.names} - {*names}, examples.label, _optional(examples)
-        if isinstance(label, EventWeights) and self._has(label.column):
+        unknown, label, may = (
+            {*self.frame.names} - {*names},
+            examples.label,
+            _optional_columns(examples),
+        )
+        if isinstance(label, EventWeights) and self._has_column(label.column):
             users = {label.user, label.guest or label.user}
             if label.click is not None:
                 self.check_label(label, unread := unknown - {*examples.optional_columns})
                 may |= {*examples.features.columns} - users - {label.column}
                 may |= {*label.columns} if not unread else set()
-            if any(map(self._has, users)):
+            if any(map(self._has_column, users)):
                 may |= users
-            elif any(map(self._has, may)):
+            elif any(map(self._has_column, may)):
                 # Repeated items beside an unknown column are events whose user has another name.
-                is_catalog = len(self._whole(label.column)[0].unique()) == self.frame.rows
+                is_catalog = len(self._read_column(label.column)[0].unique()) == self.frame.rows
                 may |= {*label.columns} if is_catalog or not unknown else set()
         may -= {
             feature["name"] for feature in self._keys.get("features", ()) if "kind" not in feature
         }
         return [
-            name for name in sorted(may) if not (self._has(name) or did_you_mean(name, unknown))
+            name
+            for name in sorted(may)
+            if not (self._has_column(name) or did_you_mean(name, unknown))
         ]
 
-    def _source(self, job: LoadedJob, names: Sequence[str]) -> MemorySource:
-        table, time = self.frame.table(names), event_time_of(job, ErrorLocations(job.document))
-        if isinstance(time, EventTimeSpec) and self._order is None and self._has(time.column):
-            self._order = _time_order(self._whole(time.column), time)
+    def _build_source(self, job: LoadedJob, names: Sequence[str]) -> MemorySource:
+        table, time = self.frame.table(names), resolve_event_time(job, ErrorLocations(job.document))
+        if (
+            isinstance(time, EventTimeSpec)
+            and self._order is None
+            and self._has_column(time.column)
+        ):
+            self._order = _time_order(self._read_column(time.column), time)
         elif self.shuffles and self._order is None and job.settings.event_time is None:
             self._order = self._random_order(job)
         is_sorted = self._order is None or not len(self._order)
@@ -177,32 +189,32 @@ class TableData:
         train = job.settings.train
         order = np.random.default_rng(train.seed).permutation(self.frame.rows)
         slate = job.settings.slate_column
-        if slate is None or not self._has(slate):
+        if slate is None or not self._has_column(slate):
             return order
-        keys = slate_keys(self._whole(slate), [slate], USUAL_MISSING)
+        keys = slate_keys(self._read_column(slate), [slate], USUAL_MISSING)
         return np.lexsort((order, order[np.unique(keys, return_inverse=True)[1]]))
 
     def _with_negatives(self, job: LoadedJob, source: MemorySource) -> Source:
         draw = job.settings.negatives and job.settings.negatives.draw
         return with_negatives(source, draw) if draw else source
 
-    def _whole(self, name: str, part: pa.Table | None = None) -> pa.RecordBatch:
+    def _read_column(self, name: str, part: pa.Table | None = None) -> pa.RecordBatch:
         table = self.frame.table([name]) if part is None else part
-        return MemorySource(table, [name]).selected(one_batch(table))
+        return MemorySource(table, [name]).select_columns(table_to_batch(table))
 
-    def _sample(self, name: str) -> Any:
+    def _sample_column(self, name: str) -> Any:
         table, rows = self.frame.table([name]), self.frame.rows
         starts = range(0, rows or 1, max(_SLICE_ROWS, rows // _SLICES))
         table = pa.concat_tables(table.slice(at, _SLICE_ROWS) for at in starts)
         if name in table.column_names and pa.types.is_dictionary(table[name].type):
             return table[name].combine_chunks()  # a source would decode it
-        return self._whole(name, table).column(0) if self._has(name) else None
+        return self._read_column(name, table).column(0) if self._has_column(name) else None
 
-    def _has(self, name: str) -> bool:
-        return locate(self.frame.table([name]).schema, name) is not None
+    def _has_column(self, name: str) -> bool:
+        return find_column(self.frame.table([name]).schema, name) is not None
 
-    def _check(self, names: Iterable[str]) -> None:
-        for name in (name for name in names if not self._has(name)):
+    def _check_columns(self, names: Iterable[str]) -> None:
+        for name in (name for name in names if not self._has_column(name)):
             raise SourceSpecError(
                 f"the data has no column {name}{did_you_mean(name, self.frame.names)}; there are "
                 f"{', '.join(self.frame.names) or 'none'}"
@@ -211,8 +223,8 @@ class TableData:
 
 def with_window(keys: Keys, folder: Path, records: pa.RecordBatch | None, rows: int) -> Keys:
     """Return the keys with a metrics window that suits the time span of the data, unless they have one."""
-    job, train = job_of(with_tables_as_source(keys), folder), keys.get("train", {})
-    time = event_time_of(job, ErrorLocations(job.document))
+    job, train = job_from_keys(with_tables_as_source(keys), folder), keys.get("train", {})
+    time = resolve_event_time(job, ErrorLocations(job.document))
     if not isinstance(time, EventTimeSpec):
         span_s = rows * time.step_us / 1e6
     elif records is not None and time.column in records.schema.names and records.num_rows > 1:
@@ -227,7 +239,7 @@ def with_window(keys: Keys, folder: Path, records: pa.RecordBatch | None, rows: 
     return {**keys, "train": {**train, "metrics": {"window": window, **train.get("metrics", {})}}}
 
 
-def _optional(examples: ExampleSpec) -> set[str]:
+def _optional_columns(examples: ExampleSpec) -> set[str]:
     """Return the columns of attributes, which the model looks up if a record lacks them."""
     features = examples.features.features
     return {
@@ -239,21 +251,21 @@ def _optional(examples: ExampleSpec) -> set[str]:
 
 
 def required_columns(reader: ExampleReader, examples: ExampleSpec) -> list[str]:
-    optional = _optional(examples)
+    optional = _optional_columns(examples)
     return [name for name in reader.columns if name not in optional]
 
 
-def _name_in_any_order(table: pa.Table) -> str | None:
+def _order_independent_name(table: pa.Table) -> str | None:
     """Return a partition name that a reshuffled table shares, or None for lists or very few distinct rows."""
     hashes = np.zeros(table.num_rows, np.uint64)
-    for column in map(plain, one_batch(table).columns):
+    for column in map(simplify, table_to_batch(table).columns):
         if pa.types.is_nested(column.type):
             return None
         if pa.types.is_floating(column.type):
             own = np.asarray(column, np.float64).view(np.uint64)
         else:
-            own = column_fids(np.uint64(0), identifiers(column)[0], USUAL_MISSING)
-        hashes = mixed(hashes, own)
+            own = column_fids(np.uint64(0), to_identifiers(column)[0], USUAL_MISSING)
+        hashes = salted_hash(hashes, own)
     is_varied = len(np.unique(hashes[:10_000])) >= FEW_ROWS
     return f"{TABLE_PREFIX}{hashes.sum():016x}" if is_varied else None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 from functools import cache
 
-from trilith.base.system import c_function
+from trilith.base.system import libc_function
 
 # glibc's mallopt parameter numbers.
 _M_TRIM_THRESHOLD = -1
@@ -25,7 +25,7 @@ def keep_freed_memory() -> bool:
     Each batch message allocates a megabyte or more. Returning that memory costs a page fault per 4 KiB on the
     next allocation, which is over half the cost of serving a pull. The setting applies to the whole process.
     """
-    return _set_thresholds(_LARGEST_KEPT_BYTES, _MOST_KEPT_BYTES)
+    return _set_malloc_thresholds(_LARGEST_KEPT_BYTES, _MOST_KEPT_BYTES)
 
 
 def trim_heap() -> None:
@@ -34,38 +34,38 @@ def trim_heap() -> None:
     Call this after rare, memory-intensive work such as loading a model. Threads share heaps, so the freed
     memory often lies in the middle of a heap, where glibc would keep it.
     """
-    if (trim := c_function("malloc_trim")) is None:
+    if (trim := libc_function("malloc_trim")) is None:
         return
     if keep_freed_memory.cache_info().currsize and keep_freed_memory():
-        _trim_end()
+        _trim_thread_heap()
     trim(ctypes.c_size_t(0))
 
 
-def _trim_end() -> None:
+def _trim_thread_heap() -> None:
     """Release the free end of this thread's heap, which malloc_trim does only for the main thread.
 
     Another thread that frees memory at the same time may trim its own heap too.
     """
-    mallopt, malloc = c_function("mallopt"), c_function("malloc", ctypes.c_void_p)
+    mallopt, malloc = libc_function("mallopt"), libc_function("malloc", ctypes.c_void_p)
     mallopt(_M_TRIM_THRESHOLD, 0)
     try:
         # glibc trims a heap when a block of at least 64 KiB is freed in it.
         block = malloc(ctypes.c_size_t(_LARGEST_NOT_MAPPED_BYTES))
-        c_function("free", None)(ctypes.c_void_p(block))
+        libc_function("free", None)(ctypes.c_void_p(block))
     finally:
         mallopt(_M_TRIM_THRESHOLD, _MOST_KEPT_BYTES)
 
 
-def return_freed_memory() -> bool:
+def release_memory_eagerly() -> bool:
     """Make glibc release large arrays as soon as they are freed. Return whether the setting took effect.
 
     Use this if short-lived threads occasionally need much memory, which glibc would keep for each of them.
     """
-    return _set_thresholds(_LARGEST_NOT_MAPPED_BYTES, _LARGEST_NOT_MAPPED_BYTES)
+    return _set_malloc_thresholds(_LARGEST_NOT_MAPPED_BYTES, _LARGEST_NOT_MAPPED_BYTES)
 
 
-def _set_thresholds(map_bytes: int, trim_bytes: int) -> bool:
+def _set_malloc_thresholds(map_bytes: int, trim_bytes: int) -> bool:
     """Set glibc's mmap and trim thresholds. Return whether both took effect."""
-    if (mallopt := c_function("mallopt")) is None:
+    if (mallopt := libc_function("mallopt")) is None:
         return False
     return bool(mallopt(_M_MMAP_THRESHOLD, map_bytes) and mallopt(_M_TRIM_THRESHOLD, trim_bytes))

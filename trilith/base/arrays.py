@@ -31,11 +31,11 @@ def for_kernel(array: _Array) -> _Array:
     if not array.flags.carray:
         array = cast("_Array", np.require(array, requirements=("C", "A")))
         if not array.flags.writeable:
-            return cast("_Array", np.asarray(_Lent(array)))
+            return cast("_Array", np.asarray(_WritableAlias(array)))
     return array
 
 
-class _Lent:
+class _WritableAlias:
     """A wrapper that exposes a read-only array's memory as writable, and keeps the array alive."""
 
     __slots__ = ("__array_interface__", "_owner")

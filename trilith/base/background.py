@@ -8,7 +8,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def in_background(
+def run_in_background(
     function: Callable[[], T], name: str, future: Future[T] | None = None
 ) -> Future[T]:
     """Start `function` in a new thread with the given name, and return its result in `future` or a new one."""

@@ -15,7 +15,7 @@ def skip_needless_collections() -> None:
     """
     modules = 0
 
-    def promote_imported(phase: str, _: object) -> None:
+    def promote_imported_objects(phase: str, _: object) -> None:
         nonlocal modules
         if phase != "start" or modules == len(sys.modules):
             return
@@ -25,10 +25,10 @@ def skip_needless_collections() -> None:
             gc.freeze()
             gc.unfreeze()
 
-    gc.callbacks.append(promote_imported)
+    gc.callbacks.append(promote_imported_objects)
     atexit.register(gc.freeze)
 
 
-def collect_at_exit() -> None:
+def enable_gc_at_exit() -> None:
     """Restore the collections at exit. A user's module may rely on them, for example to flush its files."""
     atexit.unregister(gc.freeze)

@@ -3,7 +3,7 @@
 from typing import Self
 
 
-class Closing:
+class CloseOnExit:
     """A context manager that calls close() on exit."""
 
     def __enter__(self) -> Self:
@@ -16,7 +16,7 @@ class Closing:
         raise NotImplementedError
 
 
-class Running:
+class StartStopContext:
     """A context manager that calls start() on entry and stop() on exit."""
 
     def __enter__(self) -> Self:

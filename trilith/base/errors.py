@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from trilith.base.redaction import redacted
+from trilith.base.redaction import redact_text
 
 
 class TrilithError(Exception):
@@ -18,7 +18,7 @@ class TrilithError(Exception):
     """
 
     def __str__(self) -> str:
-        return redacted(super().__str__())
+        return redact_text(super().__str__())
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the class, message and attributes, so that unpickling bypasses __init__."""
@@ -326,7 +326,7 @@ class CodeMismatchError(PsError, OperationalError):
         )
 
 
-def fault_of(message: str) -> str:
+def error_signature(message: str) -> str:
     """Return an error message without the paths and numbers in which repeats of one fault differ."""
     words = message.split()
     return " ".join(word for word in words if "/" not in word and not any(map(str.isdigit, word)))

@@ -24,14 +24,14 @@ def code_fingerprint() -> str:
     The result is cached. Equal fingerprints mean identical Trilith sources under the same Python x.y.
     """
     python = f"py{sys.version_info.major}.{sys.version_info.minor}"
-    return f"{_version()} {python} {sources_hash(PACKAGE_ROOT)}"
+    return f"{_base_version()} {python} {sources_hash(PACKAGE_ROOT)}"
 
 
 def sources_hash(root: Path) -> str:
     """Hash the paths and contents of the packages' .py files under `root` to 16 hex digits."""
     digest = xxhash.xxh3_64()
     for package in sorted(root.iterdir()):
-        for path in _sources(str(package)):
+        for path in _iter_source_files(str(package)):
             with open(path, "rb", buffering=0) as file:  # noqa: PTH123  pathlib takes twice as long
                 source = file.read()
             # Include the length, so that the boundary between paths and contents is unambiguous.
@@ -40,20 +40,20 @@ def sources_hash(root: Path) -> str:
     return digest.hexdigest()
 
 
-def _sources(package: str) -> Iterator[str]:
+def _iter_source_files(package: str) -> Iterator[str]:
     """Yield the paths of the .py files under a folder, in a fixed order."""
     for folder, folders, files in os.walk(package):
         folders[:] = sorted({*folders} - {"__pycache__"})
         yield from (f"{folder}/{name}" for name in sorted(files) if name.endswith(".py"))
 
 
-def describe(fingerprint: str) -> str:
+def format_fingerprint(fingerprint: str) -> str:
     """Format a code fingerprint for an error message."""
     found, python, sources = fingerprint.split(" ")
     return f"trilith {found} on Python {python.removeprefix('py')}, sources {sources}"
 
 
-def _version() -> str:
+def _base_version() -> str:
     """Return the version without its build suffix, which can differ between copies of one source tree."""
     try:
         return ".".join(version("trilith").split(".")[:3])

@@ -72,7 +72,7 @@ def serve_forks(
                 while os.waitpid(-1, os.WNOHANG) != (0, 0):
                     pass
             if (pid := os.fork()) == 0:
-                channel.leave()
+                channel.close_after_fork()
                 _run_child(run, ends[0])
             os.close(ends[0])
             channel.send(pid)

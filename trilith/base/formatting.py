@@ -7,43 +7,43 @@ from datetime import UTC, datetime
 UNKNOWN = "–"
 
 
-def number(value: float | None, digits: int = 0) -> str:
+def format_number(value: float | None, digits: int = 0) -> str:
     """Format a number with thousands separators, or None as a dash."""
     return UNKNOWN if value is None else f"{value:,.{digits}f}"
 
 
-def count(n: int, noun: str) -> str:
+def format_count(n: int, noun: str) -> str:
     """Format a count with its noun: 1 file, 2 files."""
     return f"{n:,} {noun}{'' if n == 1 else 's'}"
 
 
-def metric(value: float | None, digits: int = 4) -> str:
+def format_metric(value: float | None, digits: int = 4) -> str:
     """Format a metric with a fixed number of decimals, or None as a dash."""
     return UNKNOWN if value is None else f"{value:.{digits}f}"
 
 
-def amount(value: float | None) -> str:
+def format_amount(value: float | None) -> str:
     """Format a number of any magnitude to four significant digits, or None as a dash."""
     if value is None:
         return UNKNOWN
     return f"{value:,.0f}" if 1e3 <= abs(value) < 1e9 else f"{value:.4g}"
 
 
-def rate(per_s: float | None) -> str:
+def format_rate(per_s: float | None) -> str:
     """Format a rate per second, or None as a dash."""
     return UNKNOWN if per_s is None else f"{per_s:,.0f}/s"
 
 
-def seconds(value: float | None) -> str:
-    """Format a short duration, such as 250 ms or 1.50 s. From one minute up, format as span() does."""
+def format_seconds(value: float | None) -> str:
+    """Format a short duration, such as 250 ms or 1.50 s. From one minute up, format as format_elapsed() does."""
     if value is None:
         return UNKNOWN
     if value >= 60:
-        return span(value)
+        return format_elapsed(value)
     return f"{value * 1e3:.0f} ms" if value < 1 else f"{value:.2f} s"
 
 
-def span(value_s: float) -> str:
+def format_elapsed(value_s: float) -> str:
     """Format a duration of any length: 3.4 s, 2 min 05 s, 1 h 03 min, 4 d 02 h."""
     if value_s < 60:
         return f"{value_s:.1f} s"
@@ -56,14 +56,14 @@ def span(value_s: float) -> str:
     return f"{hours // 24} d {hours % 24:02d} h"
 
 
-def instant(ts_us: int | None) -> str:
+def format_timestamp(ts_us: int | None) -> str:
     """Format a timestamp in UTC to the second, or a missing timestamp as a dash."""
     if ts_us is None or ts_us <= 0:
         return UNKNOWN
     return datetime.fromtimestamp(ts_us / 1e6, UTC).strftime("%Y-%m-%d %H:%M:%S")
 
 
-def size(n_bytes: float) -> str:
+def format_bytes(n_bytes: float) -> str:
     """Format a number of bytes: 512 B, 20 KiB, 4.7 GiB."""
     for unit in ("B", "KiB", "MiB"):
         if n_bytes < 1024:

@@ -20,14 +20,14 @@ def deferred_interrupts() -> Iterator[Callable[[], None]]:
     handlers: dict[int, Any] = {}
     pending: dict[int, Any] = {}
 
-    def deliver() -> None:
+    def deliver_pending() -> None:
         while pending:
             number, frame = pending.popitem()
             handlers[number](number, frame)
 
     def defer(number: int, frame: Any) -> None:
         if number == signal.SIGINT and number in pending:
-            deliver()
+            deliver_pending()
         else:
             pending[number] = frame
 
@@ -36,9 +36,9 @@ def deferred_interrupts() -> Iterator[Callable[[], None]]:
             if callable(handler := signal.getsignal(number)):
                 handlers[number] = handler
                 signal.signal(number, defer)
-        yield deliver
+        yield deliver_pending
     finally:
         for replaced, handler in handlers.items():
             if signal.getsignal(replaced) is defer:
                 signal.signal(replaced, handler)
-        deliver()
+        deliver_pending()

@@ -12,7 +12,7 @@ _LONGEST = 4_095
 _SHOWN = 60
 
 
-def local_path(text: str, folder: Path | None = None) -> Path:
+def resolve_local_path(text: str, folder: Path | None = None) -> Path:
     """Expand ~ and ~USER in a path, and resolve a relative path against `folder`.
 
     No file is accessed. Raises SpecError if the string cannot be a valid path.

@@ -12,7 +12,7 @@ VARIABLE = "TRILITH_LOG"
 _FOR_PEOPLE = "%(levelname)s %(name)s: %(message)s"
 
 
-def is_json() -> bool:
+def is_json_logging() -> bool:
     """Return whether TRILITH_LOG selects JSON logs."""
     return os.environ.get(VARIABLE, "").lower() == "json"
 
@@ -22,7 +22,7 @@ class JsonFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         error = None if record.exc_info is None else self.formatException(record.exc_info)
-        return json_line(
+        return format_json_line(
             record.levelname.lower(),
             record.getMessage(),
             at_s=record.created,
@@ -31,7 +31,7 @@ class JsonFormatter(logging.Formatter):
         )
 
 
-def json_line(level: str, message: str, *, at_s: float, **more: object) -> str:
+def format_json_line(level: str, message: str, *, at_s: float, **more: object) -> str:
     """Format a log entry as JSON without a trailing newline. at_s is a Unix timestamp."""
     at = datetime.fromtimestamp(at_s, UTC).isoformat(timespec="milliseconds")
     reported = {"at": at, "level": level, "message": message, **more}
@@ -41,5 +41,5 @@ def json_line(level: str, message: str, *, at_s: float, **more: object) -> str:
 def configure_logging() -> None:
     """Log warnings and errors to standard error."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonFormatter() if is_json() else logging.Formatter(_FOR_PEOPLE))
+    handler.setFormatter(JsonFormatter() if is_json_logging() else logging.Formatter(_FOR_PEOPLE))
     logging.basicConfig(level=logging.WARNING, handlers=[handler])

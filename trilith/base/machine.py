@@ -25,10 +25,10 @@ def available_cpus(root: Path = _ROOT, affinity: int | None = None) -> int:
     root: The folder that contains proc and sys. affinity: Overrides the size of the CPU affinity mask.
     """
     allowed = float(usable_cpus() if affinity is None else affinity)
-    for group in _groups(root, "cpu"):
-        quota = _words(group / "cpu.max") or [
-            *_words(group / "cpu.cfs_quota_us"),
-            *_words(group / "cpu.cfs_period_us"),
+    for group in _cgroup_folders(root, "cpu"):
+        quota = _read_words(group / "cpu.max") or [
+            *_read_words(group / "cpu.cfs_quota_us"),
+            *_read_words(group / "cpu.cfs_period_us"),
         ]
         # "max" or -1 means unlimited.
         if len(quota) == 2 and quota[0].isdecimal() and int(quota[1]):
@@ -36,7 +36,7 @@ def available_cpus(root: Path = _ROOT, affinity: int | None = None) -> int:
     return max(1, math.ceil(allowed))
 
 
-def free_memory_share(root: Path = _ROOT) -> float:
+def free_memory_fraction(root: Path = _ROOT) -> float:
     """Return the free fraction of the memory that this process may use, or 1 if it is unknown.
 
     The tightest limit applies. The page cache counts as free.
@@ -56,30 +56,32 @@ def memory_limit_bytes(root: Path = _ROOT) -> int:
 
 def mapped_bytes(root: Path = _ROOT) -> int:
     """Return the address space that this process has mapped, or 0 if it is unknown."""
-    return sum(map(int, _words(root / "proc/self/statm")[:1])) * resource.getpagesize()
+    return sum(map(int, _read_words(root / "proc/self/statm")[:1])) * resource.getpagesize()
 
 
 def address_space_limit(root: Path = _ROOT) -> int | None:
     """Return the bytes that `ulimit -v`, `ulimit -d` and strict overcommit let this process map, or None."""
     limits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
-    if _words(root / "proc/sys/vm/overcommit_memory") == ["2"]:
-        limits.append(_metrics(root / "proc/meminfo").get("CommitLimit:", 0) << 10)
+    if _read_words(root / "proc/sys/vm/overcommit_memory") == ["2"]:
+        limits.append(_read_counters(root / "proc/meminfo").get("CommitLimit:", 0) << 10)
     return min(set(limits) - {0, resource.RLIM_INFINITY}, default=None)
 
 
 def _memory_limits(root: Path) -> Iterator[tuple[int, int]]:
     """Yield the free and the total bytes of the machine, and of each cgroup that limits this process."""
-    machine = _metrics(root / "proc/meminfo")
+    machine = _read_counters(root / "proc/meminfo")
     if total := machine.get("MemTotal:", 0):
         yield machine.get("MemAvailable:", total) << 10, total << 10
-    for group in _groups(root, "memory"):
-        of_group = _metrics(group / "memory.stat")
+    for group in _cgroup_folders(root, "memory"):
+        of_group = _read_counters(group / "memory.stat")
         # Above memory.high, a process is throttled. The hierarchical limit includes invisible parents.
         files = ("memory.max", "memory.high", "memory.limit_in_bytes")
-        limits = [int(word) for file in files for word in _words(group / file) if word.isdecimal()]
+        limits = [
+            int(word) for file in files for word in _read_words(group / file) if word.isdecimal()
+        ]
         limits.append(of_group.get("hierarchical_memory_limit", 0))
         limit = min(filter(None, limits), default=0)
-        used = _words(group / "memory.current") or _words(group / "memory.usage_in_bytes")
+        used = _read_words(group / "memory.current") or _read_words(group / "memory.usage_in_bytes")
         # cgroup v1 reports "unlimited" as a number larger than any machine's memory.
         if used and 0 < limit < total << 10:
             cached = of_group.get("total_inactive_file", of_group.get("inactive_file", 0))
@@ -91,13 +93,13 @@ def thread_names(root: Path = _ROOT) -> dict[int, str]:
     tasks = root / "proc/self/task"
     if not tasks.is_dir():
         return {}
-    lines = {int(task.name): _text(task / "comm") for task in tasks.iterdir()}
+    lines = {int(task.name): _read_text(task / "comm") for task in tasks.iterdir()}
     return {thread: line.strip() for thread, line in lines.items() if line}
 
 
-def _groups(root: Path, controller: str) -> Iterator[Path]:
+def _cgroup_folders(root: Path, controller: str) -> Iterator[Path]:
     """Yield the folders of this process's cgroups, from the innermost to the outermost."""
-    for line in _text(root / "proc/self/cgroup").splitlines():
+    for line in _read_text(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
@@ -109,16 +111,16 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
                 yield root / "sys/fs/cgroup" / tree / group
 
 
-def _metrics(file: Path) -> dict[str, int]:
-    lines = (line.split() for line in _text(file).splitlines())
+def _read_counters(file: Path) -> dict[str, int]:
+    lines = (line.split() for line in _read_text(file).splitlines())
     return {words[0]: int(words[1]) for words in lines if len(words) > 1 and words[1].isdecimal()}
 
 
-def _words(file: Path) -> list[str]:
-    return _text(file).split()
+def _read_words(file: Path) -> list[str]:
+    return _read_text(file).split()
 
 
-def _text(file: Path) -> str:
+def _read_text(file: Path) -> str:
     try:
         return file.read_text(encoding="ascii", errors="replace")
     except OSError:

@@ -20,11 +20,11 @@ _SAVING = 10
 _LEARNING = 5
 # Not empty if Trilith started this process, rather than a program that calls one of its commands.
 _own_process: list[None] = []
-# The one thread that run_process_behind_serving() has left at its priority.
+# The one thread that renice_process_below_serving() has left at its priority.
 _exempt: list[ThreadPoolExecutor] = []
 
 
-def run_behind_training() -> None:
+def run_below_training() -> None:
     """Give this thread, and any threads that it starts, a lower CPU priority than training.
 
     Checkpoint writers use this, because they wake up often and would preempt training each time.
@@ -32,7 +32,7 @@ def run_behind_training() -> None:
     lower_priority(_SAVING)
 
 
-def run_behind_serving() -> None:
+def deprioritize_below_serving() -> None:
     """Give this thread, and any threads that it starts, a lower CPU priority than request handling.
 
     Training threads use this so that they do not delay shards, serving replicas or the coordinator.
@@ -40,24 +40,24 @@ def run_behind_serving() -> None:
     lower_priority(_LEARNING)
 
 
-def own_process() -> None:
-    """Allow run_process_behind_serving() to change this process, which runs nothing but one command."""
+def allow_process_renice() -> None:
+    """Allow renice_process_below_serving() to change this process, which runs nothing but one command."""
     _own_process.append(None)
 
 
-def run_process_behind_serving() -> None:
+def renice_process_below_serving() -> None:
     """Give all current and future threads of this process a lower CPU priority than its serving processes.
 
-    A process cannot raise its priority again, so this does nothing unless own_process() was called.
+    A process cannot raise its priority again, so this does nothing unless allow_process_renice() was called.
     """
     if not _own_process:
         return
     _exempt.append(ThreadPoolExecutor(1, "launcher"))
-    for thread in {*thread_names()} - {at_serving_priority(threading.get_native_id)}:
+    for thread in {*thread_names()} - {start_at_serving_priority(threading.get_native_id)}:
         lower_priority(_LEARNING, thread)
         set_batch_policy(thread, on=True)  # it then does not preempt a request when it wakes up
 
 
-def at_serving_priority(start: Callable[[], _T]) -> _T:
+def start_at_serving_priority(start: Callable[[], _T]) -> _T:
     """Call a function that starts a process, so that the process inherits no lowered priority."""
     return _exempt[0].submit(start).result() if _exempt else start()

@@ -31,7 +31,7 @@ _ALIGNED_BYTES = 64
 _CREDENTIALS = "3i"
 
 
-class Parcel:
+class SharedPayload:
     """A value serialized to an in-memory file, which can be sent to any number of processes."""
 
     def __init__(self, value: object) -> None:
@@ -43,7 +43,7 @@ class Parcel:
         with open(self.file, "wb", closefd=False) as file:  # it has no path
             file.write(sizes.tobytes())
             for part in parts:
-                file.seek(_aligned(file.tell()))
+                file.seek(_align_offset(file.tell()))
                 file.write(part)
 
     def __del__(self) -> None:
@@ -52,24 +52,24 @@ class Parcel:
             os.close(self.file)
 
 
-def _opened(file: int) -> Any:
+def _load_payload(file: int) -> Any:
     """Deserialize the value in a Parcel's in-memory file. Arrays are mapped copy-on-write."""
     whole = memoryview(mmap.mmap(file, 0, access=mmap.ACCESS_COPY))
     count = int.from_bytes(whole[:8], "little")
     sizes = np.frombuffer(whole, dtype=np.int64, count=count, offset=8)
     at, parts = 8 * (1 + count), []
     for size in sizes.tolist():
-        at = _aligned(at)
+        at = _align_offset(at)
         parts.append(whole[at : at + size])
         at += size
     return pickle.loads(parts[0], buffers=parts[1:])  # noqa: S301  # sent by another Trilith process
 
 
-def _aligned(at: int) -> int:
+def _align_offset(at: int) -> int:
     return -(-at // _ALIGNED_BYTES) * _ALIGNED_BYTES
 
 
-def maker_of(end: socket.socket) -> int:
+def socket_creator_pid(end: socket.socket) -> int:
     """Return the ID of the process that created this socket pair or listened for this connection."""
     size = struct.calcsize(_CREDENTIALS)
     pid: int = struct.unpack(
@@ -92,16 +92,16 @@ class ProcessChannel:
         return cls(ours), theirs
 
     @property
-    def maker(self) -> int:
+    def creator_pid(self) -> int:
         """The ID of the process that created the channel, regardless of which processes now hold its ends."""
-        return maker_of(self._end)
+        return socket_creator_pid(self._end)
 
     def send(self, value: object, files: Sequence[int] = (), *, wait: bool = True) -> bool:
         """Send a value and file descriptors to the other process. Raises OSError if that process has exited.
 
         If the channel is full and `wait` is False, return False instead of blocking.
         """
-        parcel = value if isinstance(value, Parcel) else Parcel(value)
+        parcel = value if isinstance(value, SharedPayload) else SharedPayload(value)
         flags = socket.MSG_NOSIGNAL | (0 if wait else socket.MSG_DONTWAIT)
         try:
             rights = array("i", [parcel.file, *files])
@@ -123,7 +123,7 @@ class ProcessChannel:
             raise EOFError
         parcel, *others = files
         try:
-            return _opened(parcel), others
+            return _load_payload(parcel), others
         finally:
             os.close(parcel)
 
@@ -133,11 +133,11 @@ class ProcessChannel:
         poll.register(self._end, select.POLLRDHUP)
         poll.poll()
 
-    def leave(self) -> None:
+    def close_after_fork(self) -> None:
         """Close this process's copy of the socket after a fork. The parent's copy stays open."""
         self._end.close()
 
-    def end(self) -> None:
+    def shutdown(self) -> None:
         """Shut the channel down for all processes, so that both sides stop receiving."""
         with suppress(OSError):
             self._end.shutdown(socket.SHUT_RDWR)

@@ -35,14 +35,14 @@ _ASSIGNED = re.compile(
 _LEAST_SECRET = 4
 
 
-def printable_url(url: str) -> str:
+def redact_url(url: str) -> str:
     """Redact a URL's user name, password and query values. Return any other string unchanged.
 
     This errs toward hiding too much, because a password may contain / or @, and the final @ may be missing.
     """
     found = _URL.fullmatch(url)
     if found is None:
-        return f"{HIDDEN}@{url.rpartition('@')[2]}" if is_almost_a_url(url) else url
+        return f"{HIDDEN}@{url.rpartition('@')[2]}" if is_malformed_credential_url(url) else url
     scheme, rest = found[1], found[2]
     place, mark, query = rest.partition("?")
     authority = place.partition("/")[0]
@@ -62,35 +62,35 @@ def printable_url(url: str) -> str:
     return scheme + place + _PARAMETER.sub(rf"\1{HIDDEN}", f"?{query}")
 
 
-def redacted(text: str, *secrets: str) -> str:
+def redact_text(text: str, *secrets: str) -> str:
     """Redact the credentials of every URL in a string, and all occurrences of the given secrets."""
     for secret in sorted(secrets, key=len, reverse=True):
         text = text.replace(secret, HIDDEN)
-    return _URL_IN_TEXT.sub(lambda url: printable_url(url[0]), text)
+    return _URL_IN_TEXT.sub(lambda url: redact_url(url[0]), text)
 
 
-def redacted_value(text: str) -> str:
+def redact_value(text: str) -> str:
     """Redact a value from a configuration file, including any text after a word such as "token".
 
     This keeps a secret out of error messages even if its key was mistyped.
     """
-    return _ASSIGNED.sub(rf"\g<1>{HIDDEN}", redacted(printable_url(text)))
+    return _ASSIGNED.sub(rf"\g<1>{HIDDEN}", redact_text(redact_url(text)))
 
 
-def is_almost_a_url(text: str) -> bool:
+def is_malformed_credential_url(text: str) -> bool:
     """Return whether a string looks like a URL with credentials that lacks its "://"."""
     scheme = _ALMOST_A_URL.match(text)
     return scheme is not None and ":" in text[scheme.end() :].rpartition("@")[0]
 
 
-def is_secret(name: str) -> bool:
+def is_secret_name(name: str) -> bool:
     """Return whether a key or environment variable with this name is likely to hold a secret."""
     return _SECRET_NAME.search(name) is not None
 
 
-def secrets_of(url: str) -> tuple[str, ...]:
-    """Return the parts of a URL that printable_url() hides, in case a library repeats them in a message."""
-    shown = printable_url(url)
+def url_secrets(url: str) -> tuple[str, ...]:
+    """Return the parts of a URL that redact_url() hides, in case a library repeats them in a message."""
+    shown = redact_url(url)
     if shown == url:
         return ()
     _, _, rest = url.partition("://")

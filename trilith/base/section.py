@@ -65,18 +65,18 @@ def section(cls: type[_S]) -> type[_S]:
     The optional class attribute `schema_name` overrides the section's name in the JSON schema. A
     TrilithError raised by __post_init__ is reported as a problem with that section of the file.
     """
-    cls.__get_pydantic_core_schema__ = classmethod(_read_section)  # type: ignore[attr-defined]
+    cls.__get_pydantic_core_schema__ = classmethod(_build_section_schema)  # type: ignore[attr-defined]
     return dataclasses.dataclass(frozen=True, slots=True)(cls)
 
 
-def _read_section(cls: type, source: object, handler: Any) -> Any:
+def _build_section_schema(cls: type, source: object, handler: Any) -> Any:
     """Build the pydantic schema that validates a section's keys and then constructs the section."""
     from pydantic_core import PydanticCustomError, core_schema
 
     del source
-    form = _file_form(cls)
+    form = _build_keys_dataclass(cls)
 
-    def read(found: object) -> object:
+    def construct_section(found: object) -> object:
         try:
             return cls(
                 **{field.name: getattr(found, field.name) for field in dataclasses.fields(form)}
@@ -85,11 +85,11 @@ def _read_section(cls: type, source: object, handler: Any) -> Any:
             raise PydanticCustomError("whole_message", "{text}", {"text": str(error)}) from error
 
     schema = handler.generate_schema(form)
-    return core_schema.no_info_after_validator_function(read, schema)
+    return core_schema.no_info_after_validator_function(construct_section, schema)
 
 
 @cache
-def _file_form(cls: Any) -> Any:
+def _build_keys_dataclass(cls: Any) -> Any:
     """Build a dataclass with only the section's job-file keys, in order, for pydantic."""
     keys = [copy(field) for field in dataclasses.fields(cls) if field.metadata]
     for field in keys:
@@ -108,20 +108,20 @@ def _file_form(cls: Any) -> Any:
     return form
 
 
-def as_written(value: Any) -> Any:
+def section_to_dict(value: Any) -> Any:
     """Convert a section to a dict with all its job-file keys. Other values are returned unchanged."""
     if isinstance(value, dict):
-        return {name: as_written(item) for name, item in value.items()}
+        return {name: section_to_dict(item) for name, item in value.items()}
     if not dataclasses.is_dataclass(value):
         return value
     return {
-        field.metadata.get("alias", field.name): as_written(getattr(value, field.name))
+        field.metadata.get("alias", field.name): section_to_dict(getattr(value, field.name))
         for field in dataclasses.fields(value)
         if field.metadata
     }
 
 
-class _Checks:
+class _LazyConstraints:
     """Pydantic constraints on a type that are built lazily, so that pydantic is not imported early."""
 
     def __init__(self, checks: Callable[[], tuple[object, ...]]) -> None:
@@ -131,16 +131,16 @@ class _Checks:
         return handler.generate_schema(Annotated[(source, *self._checks())])
 
 
-class _NoKeys(dict[str, Any]):
+class _HashableEmptyDict(dict[str, Any]):
     """An empty dict that is hashable, so that dataclasses accept it as a default. Do not modify it."""
 
     __hash__ = object.__hash__  # type: ignore[assignment]
 
 
-NO_KEYS = _NoKeys()
+NO_KEYS = _HashableEmptyDict()
 
 
-def duration_of(value: object) -> float:
+def to_seconds(value: object) -> float:
     """Convert a number or a string such as "30s" or "1h30m" to seconds.
 
     Raises a pydantic ValueError for a negative number or any other value.
@@ -154,15 +154,15 @@ def duration_of(value: object) -> float:
         except ValueError:
             seconds = -1.0
     if not seconds >= 0:
-        raise _rejection(
+        raise _validation_error(
             "duration", "it should be a duration such as 250ms, 30s, 5m, 6h, 7d, or seconds"
         )
     if seconds > _LONGEST_S:
-        raise _rejection("duration", "it should be at most 100 years (36500d)")
+        raise _validation_error("duration", "it should be at most 100 years (36500d)")
     return seconds
 
 
-def size_of(value: object) -> int:
+def to_bytes(value: object) -> int:
     """Convert an integer or a string such as "20GiB" to bytes.
 
     Raises a pydantic ValueError for a negative number or any other value.
@@ -175,11 +175,11 @@ def size_of(value: object) -> int:
         except OverflowError:
             n_bytes = _LARGEST_BYTES + 1
         except ValueError:
-            raise _rejection(
+            raise _validation_error(
                 "size", "it should be a size such as 500MB, 20GiB, or a number of bytes"
             ) from None
     if n_bytes > _LARGEST_BYTES:
-        raise _rejection("size", "it should be at most 1048576TiB")
+        raise _validation_error("size", "it should be at most 1048576TiB")
     return n_bytes
 
 
@@ -187,21 +187,21 @@ class at_most:  # noqa: N801  # reads as a part of an annotation
     """An annotation that sets the maximum of a Duration or Size, such as at_most("1h"), and its minimum."""
 
     def __init__(self, limit: str, *, least: str = "0s") -> None:
-        self._limit, self._least = limit, least
-        self._bound, self._lower = (
-            size_of(text) if text.endswith("B") else duration_of(text) for text in (limit, least)
+        self._max_text, self._min_text = limit, least
+        self._max_value, self._min_value = (
+            to_bytes(text) if text.endswith("B") else to_seconds(text) for text in (limit, least)
         )
 
     def __get_pydantic_core_schema__(self, source: object, handler: Any) -> Any:
         from pydantic_core import core_schema
 
-        return core_schema.no_info_after_validator_function(self._check, handler(source))
+        return core_schema.no_info_after_validator_function(self._check_bounds, handler(source))
 
-    def _check(self, value: float) -> float:
-        if value > self._bound:
-            raise _rejection("bound", f"it should be at most {self._limit}")
-        if value < self._lower:
-            raise _rejection("bound", f"it should be at least {self._least}")
+    def _check_bounds(self, value: float) -> float:
+        if value > self._max_value:
+            raise _validation_error("bound", f"it should be at most {self._max_text}")
+        if value < self._min_value:
+            raise _validation_error("bound", f"it should be at least {self._min_text}")
         return value
 
 
@@ -218,18 +218,18 @@ class written_as:  # noqa: N801  # reads as a part of an annotation
         return handler.generate_schema(self._form)
 
 
-def _rejection(kind: str, message: str) -> ValueError:
+def _validation_error(kind: str, message: str) -> ValueError:
     from pydantic_core import PydanticCustomError
 
     return PydanticCustomError(kind, message)
 
 
-def _read(
+def _text_validator(
     read: Callable[[object], object], pattern: str, most: float, *examples: object
-) -> _Checks:
+) -> _LazyConstraints:
     """Build the validator and JSON schema for a value that is a string or a number up to `most`."""
 
-    def checks() -> tuple[object, ...]:
+    def build_constraints() -> tuple[object, ...]:
         from pydantic import BeforeValidator, WithJsonSchema
 
         number = "integer" if isinstance(most, int) else "number"
@@ -239,26 +239,26 @@ def _read(
         ]
         return BeforeValidator(read), WithJsonSchema({"anyOf": either, "examples": [*examples]})
 
-    return _Checks(checks)
+    return _LazyConstraints(build_constraints)
 
 
-def bounded(**bounds: Any) -> _Checks:
+def bounded(**bounds: Any) -> _LazyConstraints:
     """Return an annotation that applies pydantic.Field bounds to a type."""
 
-    def checks() -> tuple[object, ...]:
+    def build_constraints() -> tuple[object, ...]:
         from pydantic import Field
 
         return (Field(**bounds),)
 
-    return _Checks(checks)
+    return _LazyConstraints(build_constraints)
 
 
 # In bytes.
-Size = Annotated[int, _read(size_of, SIZE_PATTERN, _LARGEST_BYTES, "500MB", "20GiB")]
+Size = Annotated[int, _text_validator(to_bytes, SIZE_PATTERN, _LARGEST_BYTES, "500MB", "20GiB")]
 
 # In seconds.
 Duration = Annotated[
-    float, _read(duration_of, DURATION_PATTERN, _LONGEST_S, "30s", "5m", "6h", "7d", 90)
+    float, _text_validator(to_seconds, DURATION_PATTERN, _LONGEST_S, "30s", "5m", "6h", "7d", 90)
 ]
 
 # A count of things that are numbered consecutively over a job's lifetime.

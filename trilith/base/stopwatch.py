@@ -22,7 +22,7 @@ class Stopwatch:
         self._polled_at_s = clock.monotonic_s()
         self._seconds = 0.0
 
-    def look(self) -> float:
+    def elapsed_s(self) -> float:
         """Return the elapsed seconds, excluding pauses. Call this at least every `longest_s` seconds."""
         now_s = self._clock.monotonic_s()
         self._seconds += min(now_s - self._polled_at_s, self._longest_s)

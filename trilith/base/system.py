@@ -25,7 +25,7 @@ _STATE, _START_TICKS = 0, 19
 
 
 @cache
-def c_function(name: str, result: Any = ctypes.c_int) -> Any:
+def libc_function(name: str, result: Any = ctypes.c_int) -> Any:
     """Return a function of the C library with this result type, or None if the library lacks it."""
     function = getattr(ctypes.CDLL(None, use_errno=True), name, None)
     if function is not None:
@@ -33,7 +33,7 @@ def c_function(name: str, result: Any = ctypes.c_int) -> Any:
     return function
 
 
-def anonymous_memory(size: int) -> mmap.mmap:
+def map_anonymous_memory(size: int) -> mmap.mmap:
     """Map private, zeroed memory whose pages are allocated on first use."""
     return mmap.mmap(-1, size, flags=_ANONYMOUS | (_MAP_NORESERVE if IS_LINUX else 0))
 
@@ -46,28 +46,30 @@ def prefer_huge_pages(mapping: mmap.mmap) -> None:
 def commit_pages(address: int, size: int) -> bool:
     """Allocate pages without changing their contents. Return False unless this is Linux 5.14 or newer."""
     pages = ctypes.c_void_p(address), ctypes.c_size_t(size)
-    return IS_LINUX and not c_function("madvise")(*pages, _MADV_POPULATE_WRITE)
+    return IS_LINUX and not libc_function("madvise")(*pages, _MADV_POPULATE_WRITE)
 
 
 def prefetch_pages(address: int, size: int) -> None:
     """Start reading the pages of a mapped file in the background. Addresses outside a file are ignored."""
-    c_function("madvise")(ctypes.c_void_p(address), ctypes.c_size_t(size), mmap.MADV_WILLNEED)
+    libc_function("madvise")(ctypes.c_void_p(address), ctypes.c_size_t(size), mmap.MADV_WILLNEED)
 
 
 def discard_pages(address: int, size: int, *, shared: bool = False) -> bool:
     """Free whole pages of anonymous memory, or of a `shared` memory file. Return whether they are now zero."""
     pages = ctypes.c_void_p(address), ctypes.c_size_t(size)
     if IS_LINUX:
-        return not c_function("madvise")(*pages, mmap.MADV_REMOVE if shared else mmap.MADV_DONTNEED)
+        return not libc_function("madvise")(
+            *pages, mmap.MADV_REMOVE if shared else mmap.MADV_DONTNEED
+        )
     # Elsewhere, MADV_DONTNEED keeps the contents, so map new pages over the old ones.
     how = mmap.PROT_READ | mmap.PROT_WRITE, _ANONYMOUS | _MAP_FIXED, -1, ctypes.c_int64(0)
-    return bool(c_function("mmap", ctypes.c_void_p)(*pages, *how) == address)
+    return bool(libc_function("mmap", ctypes.c_void_p)(*pages, *how) == address)
 
 
 def memory_file(name: str) -> int:
     """Create a file that has no path and exists only in memory. Raises OSError."""
     # Python builds for old versions of glibc, such as conda-forge's, have no os.memfd_create.
-    create = c_function("memfd_create") if IS_LINUX else None
+    create = libc_function("memfd_create") if IS_LINUX else None
     fd: int = create(name.encode(), _MFD_CLOEXEC) if create else -1
     if fd < 0:
         code = ctypes.get_errno() if create else errno.ENOSYS
@@ -150,15 +152,15 @@ def set_batch_policy(thread: int, *, on: bool) -> bool:
 
 def exit_with_parent() -> None:
     """Have Linux kill this process when the thread that forked it ends. Its children are not affected."""
-    if prctl := c_function("prctl"):
+    if prctl := libc_function("prctl"):
         prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
 
 
-def kernel_identity() -> tuple[str, str]:
+def boot_and_namespace_ids() -> tuple[str, str]:
     """Return the boot ID (or else the host name) and the PID namespace. Both are empty on Linux without /proc."""
     if not IS_LINUX:
         uuid, size = ctypes.create_string_buffer(64), ctypes.c_size_t(64)
-        if sysctl := c_function("sysctlbyname"):
+        if sysctl := libc_function("sysctlbyname"):
             sysctl(b"kern.bootsessionuuid", uuid, ctypes.byref(size), None, ctypes.c_size_t(0))
         return uuid.value.decode() or os.uname().nodename, sys.platform
     try:
@@ -168,7 +170,7 @@ def kernel_identity() -> tuple[str, str]:
         return "", ""
 
 
-def start_ticks(pid: int) -> int | None:
+def process_start_ticks(pid: int) -> int | None:
     """Return a live process's start time in clock ticks, or None if /proc has no such process."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
@@ -177,10 +179,10 @@ def start_ticks(pid: int) -> int | None:
     return None if fields[_STATE] in {b"Z", b"X"} else int(fields[_START_TICKS])  # Z: a zombie
 
 
-def is_alive(pid: int, started: int) -> bool | None:
-    """Return whether the process with these `start_ticks` runs, or None if another one may have its ID."""
+def is_process_alive(pid: int, started: int) -> bool | None:
+    """Return whether the process with these `process_start_ticks` runs, or None if another one may have its ID."""
     if IS_LINUX:
-        return start_ticks(pid) == started
+        return process_start_ticks(pid) == started
     try:
         os.kill(pid, 0)
     except OSError as error:

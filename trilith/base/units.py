@@ -21,7 +21,7 @@ _DURATION_PART = re.compile(_PART, re.ASCII)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-class Routine(str):
+class RoutineMessage(str):
     """A routine progress message, which commands omit in quiet mode."""
 
     __slots__ = ()

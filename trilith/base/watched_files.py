@@ -17,7 +17,7 @@ _requested = 0
 reload_listeners: list[Callable[[], None]] = []
 
 
-def read_all_again() -> None:
+def force_reload_all() -> None:
     """Treat all watched files as changed, for file systems without reliable modification times."""
     global _requested  # noqa: PLW0603  # a signal is for the whole process
     _requested += 1
@@ -30,19 +30,19 @@ class WatchedFiles:
 
     def __init__(self, paths: Sequence[Path]) -> None:
         self._paths = tuple(paths)
-        self._read: tuple[_Stamp, ...] = ()
+        self._last_stamps: tuple[_Stamp, ...] = ()
 
     def have_changed(self) -> bool:
         """Return whether any file has changed since the last read(). Raises OSError if one is missing."""
-        return bool(self._paths) and self._stamps() != self._read
+        return bool(self._paths) and self._file_stamps() != self._last_stamps
 
     def read(self) -> list[bytes]:
         """Return the contents of the files. Raises OSError."""
         # Take the stamps first, so that the next check notices a concurrent write.
-        self._read = self._stamps()
+        self._last_stamps = self._file_stamps()
         return [path.read_bytes() for path in self._paths]
 
-    def _stamps(self) -> tuple[_Stamp, ...]:
+    def _file_stamps(self) -> tuple[_Stamp, ...]:
         found = (path.stat() for path in self._paths)
         return tuple(
             (stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns, _requested) for stat in found

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from trilith.base.priority import own_process
-from trilith.base.rpc.listening import allow_more_files
+from trilith.base.priority import allow_process_renice
+from trilith.base.rpc.listening import raise_open_file_limit
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.cli.exit_codes import EXIT_CODES
-from trilith.cli.terminal.console_app import console_app, reflow
+from trilith.cli.terminal.console_app import make_console_app, reflow_help
 from trilith.cli.terminal.standard_streams import run_command
 
 if TYPE_CHECKING:
@@ -58,9 +58,9 @@ _COMMANDS = {
 }
 
 
-def _app_of(names: Iterable[str]) -> typer.Typer:
+def _build_app(names: Iterable[str]) -> typer.Typer:
     """Return the application with these commands, and import only their modules."""
-    app = console_app("trilith", help_text=_HELP, exit_codes=EXIT_CODES)
+    app = make_console_app("trilith", help_text=_HELP, exit_codes=EXIT_CODES)
     for name in names:
         module, _, attribute = _COMMANDS[name].partition(".")
         command = getattr(import_module(f"trilith.cli.{module}"), attribute)
@@ -68,7 +68,7 @@ def _app_of(names: Iterable[str]) -> typer.Typer:
             app.add_typer(command, name=name)
         else:
             app.command(name)(command)
-    reflow(app)
+    reflow_help(app)
     return app
 
 
@@ -77,7 +77,7 @@ def __getattr__(name: str) -> typer.Typer:
     """Build `app`, the application with all commands, on first use."""
     if name != "app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return _app_of(_COMMANDS)
+    return _build_app(_COMMANDS)
 
 
 # Set before numpy loads. The matrices are small and all cores are already busy, so contending BLAS threads
@@ -89,9 +89,9 @@ def main() -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     for name in _BLAS_THREADS:
         os.environ.setdefault(name, "1")
-    allow_more_files()
-    own_process()
+    raise_open_file_limit()
+    allow_process_renice()
     if os.getpid() == 1:
         # PID 1 in a container receives only the signals for which it has a handler.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
-    run_command(_app_of(_COMMANDS.keys() & sys.argv[1:2] or _COMMANDS))
+    run_command(_build_app(_COMMANDS.keys() & sys.argv[1:2] or _COMMANDS))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.exit_codes import Exit, exit_codes
+from trilith.cli.exit_codes import Exit, exit_on_error
 from trilith.cli.options import JobFile, KeepGoing, MaxExamples, MetricsFile, Plain, Quiet
 from trilith.cli.output_files import check_outputs, write_output
 from trilith.cli.report_file import NoReport  # noqa: TC001  # typer reads it
@@ -71,50 +71,53 @@ def backtest(
       trilith backtest my-job.yaml --every 7d --json runs/backtest.json
       trilith backtest my-job.yaml --every 1h --max-periods 100
     """
-    every_s = None if every is None else _period_s(every)
-    with exit_codes(str(job_file)):
+    every_s = None if every is None else _parse_period_s(every)
+    with exit_on_error(str(job_file)):
         from trilith.base.clock import SystemClock
         from trilith.cli.compare import print_table
         from trilith.cli.outcome import show_recipe
-        from trilith.cli.report_file import write_page
-        from trilith.cli.reporter import reporting
+        from trilith.cli.report_file import write_report_page
+        from trilith.cli.reporter import open_reporter
         from trilith.cli.signals import StopOnSignal
-        from trilith.cli.terminal.console import console
+        from trilith.cli.terminal.console import make_console
         from trilith.job.model_recipe import recipe_facts
         from trilith.job.warmup import warm_up
         from trilith.tools.backtest import run
-        from trilith.tools.backtest.findings import findings
+        from trilith.tools.backtest.findings import summarize_backtest
         from trilith.tools.backtest.page import backtest_page, backtest_table, backtest_title
         from trilith.tools.backtest.schedule import DEFAULT_PERIODS_S, ScheduleError
 
         check_outputs(job_file, json_file, report)
         plan, notes = run.backtest_plan(job_file, max_examples=max_examples, keep_going=keep_going)
-        with StopOnSignal() as signals, reporting(plan.name, plain=plain, quiet=quiet) as reporter:
-            reporter.step("preparing the models")
+        with (
+            StopOnSignal() as signals,
+            open_reporter(plan.name, plain=plain, quiet=quiet) as reporter,
+        ):
+            reporter.show_step("preparing the models")
             warm_up(plan, duty="training")
             try:
-                result = run.backtest(
+                result = run.run_backtest(
                     *(plan, SystemClock(), signals.stop, _progress_printer(reporter)),
                     every_s=every_s,
                     max_periods=max_periods,
-                    lightgbm=_lightgbm(notes),
+                    lightgbm=_try_import_lightgbm(notes),
                 )
             except ScheduleError as error:
                 reporter.notify(f"{job_file}: {error}")
                 raise typer.Exit(Exit.USAGE) from error
         if result is None:
-            typer.echo(f"stopped by {signals.cause} before any period was scored", err=True)
+            typer.echo(f"stopped by {signals.signal_name} before any period was scored", err=True)
             raise typer.Exit(signals.exit_code)
-        if signals.cause:
-            notes.append(f"the backtest was stopped by {signals.cause}")
+        if signals.signal_name:
+            notes.append(f"the backtest was stopped by {signals.signal_name}")
         if every_s is None and result.schedule.every_s < DEFAULT_PERIODS_S[0]:
             notes.append("the log is too short for daily retraining; --every sets the period")
-        found = findings(result, notes)
+        found = summarize_backtest(result, notes)
         title, table = backtest_title(plan.name, found), backtest_table(found)
         recipe = recipe_facts(plan.recipe, plan.mode)
-        show_recipe(console(), recipe)
+        show_recipe(make_console(), recipe)
         print_table(title, table)
-        console().print(table.caption, style="dim", soft_wrap=True)
+        make_console().print(table.caption, style="dim", soft_wrap=True)
         for line in (*(f"note: {note}" for note in found.notes), found.verdict):
             typer.echo(line)
         if json_file is not None:
@@ -122,11 +125,11 @@ def backtest(
             write_output(json_file, json.dumps(whole, indent=2) + "\n")
         if not no_report or report is not None:
             usual = Path("runs", plan.name, "backtest.html")
-            write_page(backtest_page(title, found), report, usual)
+            write_report_page(backtest_page(title, found), report, usual)
     raise typer.Exit(signals.exit_code)
 
 
-def _period_s(text: str) -> float:
+def _parse_period_s(text: str) -> float:
     from trilith.base.units import parse_duration
 
     try:
@@ -138,7 +141,7 @@ def _period_s(text: str) -> float:
     return seconds
 
 
-def _lightgbm(notes: list[str]) -> Any:
+def _try_import_lightgbm(notes: list[str]) -> Any:
     """Return the LightGBM module. If it cannot be imported, add the reason to `notes` and return None."""
     from trilith.model.errors import MissingExtraError
     from trilith.model.extras import import_extra
@@ -167,6 +170,6 @@ def _progress_printer(reporter: Reporter) -> Callable[[str], None]:
         nonlocal due_s
         if (now_s := clock.monotonic_s()) >= due_s:
             due_s = now_s + every_s
-            reporter.step(message)
+            reporter.show_step(message)
 
     return show

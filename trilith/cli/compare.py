@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.options import KeepGoing, MaxExamples, MetricsFile, Plain, Quiet
 from trilith.cli.output_files import check_outputs, write_output
-from trilith.cli.report_file import NoReport, write_page
+from trilith.cli.report_file import NoReport, write_report_page
 
 if TYPE_CHECKING:
     import threading
@@ -94,26 +94,30 @@ def compare(
       trilith compare my-job.yaml --vary 'model={kind: logistic},{kind: fm, dim: 8}'
       trilith compare old.yaml new.yaml --all --json runs/compare.json
     """
-    with exit_codes(", ".join(map(str, job_files))), learner_server(processes) as server:
-        from trilith.cli.reporter import reporting
+    with exit_on_error(", ".join(map(str, job_files))), open_learner_server(processes) as server:
+        from trilith.cli.reporter import open_reporter
         from trilith.cli.signals import StopOnSignal
-        from trilith.tools.compare.configurations import job_variants, settings_of, variation
-        from trilith.tools.compare.findings import findings
+        from trilith.tools.compare.configurations import (
+            job_variants,
+            parse_variation,
+            trial_configs,
+        )
+        from trilith.tools.compare.findings import rank_trials
         from trilith.tools.compare.page import comparison_page
 
         for job_file in job_files:
             check_outputs(job_file, json_file, out)
-        chosen = job_variants(job_files, [variation(option) for option in vary or ()])
+        chosen = job_variants(job_files, [parse_variation(option) for option in vary or ()])
         if len(chosen) < 2:
             raise typer.BadParameter(
                 "there is only one configuration to compare; add --vary KEY=VALUE,VALUE or another job "
                 "file"
             )
-        settings = settings_of(chosen, max_examples=max_examples, keep_going=keep_going)
+        settings = trial_configs(chosen, max_examples=max_examples, keep_going=keep_going)
         name = settings[0].plan.name
         with StopOnSignal() as signals:
-            with reporting(name, plain=plain, quiet=quiet) as reporter:
-                trials = side_by_side(
+            with open_reporter(name, plain=plain, quiet=quiet) as reporter:
+                trials = run_comparison(
                     settings,
                     reporter,
                     signals.stop,
@@ -121,24 +125,24 @@ def compare(
                     keep_all=keep_all,
                     hashed=digest,
                 )
-            found = findings(trials)
+            found = rank_trials(trials)
             if found is not None:
                 title = f"{name}: {len(settings)} settings on {found.best.examples:,} examples"
-                if signals.cause:
-                    title += f", stopped by {signals.cause}"
-                show(title, trials, found)
+                if signals.signal_name:
+                    title += f", stopped by {signals.signal_name}"
+                print_comparison(title, trials, found)
                 if json_file is not None:
                     _write_json(json_file, trials, found, [trial.changes for trial in chosen])
                 if not no_report or out is not None:
                     usual = Path("runs", name, "compare.html")
-                    write_page(comparison_page(title, trials, found), out, usual)
+                    write_report_page(comparison_page(title, trials, found), out, usual)
             failure = next((trial.error for trial in trials if trial.error is not None), None)
             if failure is not None:
                 raise failure
     raise typer.Exit(signals.exit_code)
 
 
-def learner_server(processes: int | None) -> AbstractContextManager[LearnerServer | None]:
+def open_learner_server(processes: int | None) -> AbstractContextManager[LearnerServer | None]:
     """Return a context manager for the server that forks training processes, or one that yields None."""
     from trilith.base.system import has_memory_files
     from trilith.tools.compare.learner_server import LearnerServer
@@ -147,7 +151,7 @@ def learner_server(processes: int | None) -> AbstractContextManager[LearnerServe
     return LearnerServer(processes) if has_memory_files() and processes != 1 else nullcontext()
 
 
-def side_by_side(
+def run_comparison(
     settings: Sequence[TrialConfig],
     reporter: Reporter,
     stop: threading.Event,
@@ -160,14 +164,14 @@ def side_by_side(
     from trilith.base.clock import SystemClock
     from trilith.cli.reporter import PanelReporter
     from trilith.job.warmup import warm_up, warm_up_reading
-    from trilith.tools.compare.comparison import compare as compare_settings
-    from trilith.tools.compare.comparison import training_only
+    from trilith.tools.compare.comparison import compare_trials as compare_settings
+    from trilith.tools.compare.comparison import training_only_plan
     from trilith.tools.compare.learner_processes import LearnerProcesses
     from trilith.tools.compare.progress import ComparisonProgress
     from trilith.tools.compare.sent_stream import can_be_sent
 
-    reporter.step("preparing the models")
-    plans = [training_only(setting.plan) for setting in settings]
+    reporter.show_step("preparing the models")
+    plans = [training_only_plan(setting.plan) for setting in settings]
     learners = None
     if server is not None and all(can_be_sent(plan.source) for plan in plans):
         learners = LearnerProcesses(server)
@@ -177,7 +181,7 @@ def side_by_side(
         for plan in plans:
             warm_up(plan, duty="training")
     every_s = 0.0 if isinstance(reporter, PanelReporter) else _LINE_EVERY_S
-    progress = ComparisonProgress(reporter.step, reporter.notify, SystemClock(), every_s)
+    progress = ComparisonProgress(reporter.show_step, reporter.notify, SystemClock(), every_s)
     return compare_settings(
         settings,
         SystemClock(),
@@ -189,11 +193,11 @@ def side_by_side(
     )
 
 
-def show(title: str, contenders: Sequence[TrialResult], found: Findings) -> None:
-    from trilith.cli.terminal.console import console
+def print_comparison(title: str, contenders: Sequence[TrialResult], found: Findings) -> None:
+    from trilith.cli.terminal.console import make_console
     from trilith.tools.compare.page import comparison_table, period_table
 
-    screen = console()
+    screen = make_console()
     for number, data in enumerate((comparison_table(found), period_table(contenders, found))):
         if not data.rows or len(data.headings) < 2:
             continue
@@ -207,20 +211,20 @@ def print_table(title: str, data: DataTable) -> None:
     """Print a report's table on standard output, without its caption."""
     from rich.table import Table
 
-    from trilith.cli.terminal.console import console
+    from trilith.cli.terminal.console import make_console
 
     table = Table(title=title, title_justify="left")
     for place, heading in enumerate(data.headings):
         table.add_column(heading, justify="right" if place else "left")
     for row in data.rows:
         table.add_row(*row)
-    console().print(table)
+    make_console().print(table)
 
 
 def _write_json(
     file: Path, contenders: Sequence[TrialResult], found: Findings, changes: Sequence[Any]
 ) -> None:
-    from trilith.tools.report.outcome import outcome
+    from trilith.tools.report.outcome import run_results
 
     settings = []
     for trial in found.contenders:
@@ -232,7 +236,7 @@ def _write_json(
                     ".".join(map(str, key)): value for key, value in changes[trial.number].items()
                 },
                 "compared": asdict(trial),
-                "alone": outcome(run.plan.name, run.progress, run.metrics, run.digest),
+                "alone": run_results(run.plan.name, run.progress, run.metrics, run.digest),
             }
         )
     whole = {"verdict": found.verdict, "level": found.level, "settings": settings}

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.exit_codes import Exit, exit_codes
+from trilith.cli.exit_codes import Exit, exit_on_error
 from trilith.cli.options import Plain, Quiet
-from trilith.cli.output_files import is_foreign, write_output
+from trilith.cli.output_files import is_foreign_file, write_output
 from trilith.cli.report_file import REPORT_SIGNATURE
 
 if TYPE_CHECKING:
@@ -43,30 +43,30 @@ def demo(
       trilith demo
       trilith demo --seconds 20 --out runs/short
     """
-    with exit_codes("demo"):
-        code = _demo(seconds, out, plain=plain, quiet=quiet)
+    with exit_on_error("demo"):
+        code = _run_demo(seconds, out, plain=plain, quiet=quiet)
     raise typer.Exit(code)
 
 
-def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
+def _run_demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
     from dataclasses import replace
     from tempfile import TemporaryDirectory
 
     from trilith.base.clock import SystemClock
-    from trilith.cli.reporter import reporting
+    from trilith.cli.reporter import open_reporter
     from trilith.cli.run_setup import compile_kernels
     from trilith.cli.signals import StopOnSignal
-    from trilith.cli.terminal.console import console
-    from trilith.demo.findings import exactly_once
+    from trilith.cli.terminal.console import make_console
+    from trilith.demo.findings import exactly_once_tile
     from trilith.demo.job import demo_plan
     from trilith.demo.run import run_demo
     from trilith.demo.summary import summarize
 
     quarantine = out / "quarantine.jsonl"
-    _check_folder(out)
+    _prepare_output_folder(out)
     quarantine.unlink(missing_ok=True)  # do not append to an earlier run's file
     with StopOnSignal() as signals, TemporaryDirectory(prefix="trilith-demo-") as events:
-        with reporting(f"demo, {seconds:g} s", plain=plain, quiet=quiet) as reporter:
+        with open_reporter(f"demo, {seconds:g} s", plain=plain, quiet=quiet) as reporter:
             plan = demo_plan(Path(events))
             plan = replace(plan, train=replace(plan.train, quarantine=quarantine))
             compile_kernels(plan, reporter)
@@ -80,37 +80,37 @@ def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
                     f"status page: {loop.page_url}\nserving on {loop.address}; ps-admin reaches it at "
                     f"{loop.admin_address}"
                 ),
-                on_progress=reporter.progress,
+                on_progress=reporter.show_progress,
                 notify=reporter.notify,
             )
-            reporter.step("writing the report")
+            reporter.show_step("writing the report")
             summary = summarize(seen)
-            report = _write(out, seen, summary)
-        screen = console()
+            report = _write_results(out, seen, summary)
+        screen = make_console()
         screen.print(_summary_table(summary, seen.errors))
-        for table in (_findings_table(summary), _next_steps()):
+        for table in (_findings_table(summary), _next_steps_table()):
             screen.print()
             screen.print(table)
         screen.print(f"\nreport: {report}", soft_wrap=True)
-        if exactly_once(summary).good is False:
+        if exactly_once_tile(summary).good is False:
             return Exit.FAILED
         return signals.exit_code
 
 
-def _check_folder(out: Path) -> None:
+def _prepare_output_folder(out: Path) -> None:
     """Create the output folder. Reject one that contains anything but the files of an earlier demo."""
     try:
         out.mkdir(parents=True, exist_ok=True)
         names = {file.name for file in out.iterdir()}
     except OSError as error:
         raise typer.BadParameter(f"{out} cannot be written: {error.strerror}") from error
-    is_own = "summary.json" in names and not is_foreign(out / "summary.json", '"oracle_auc"')
-    is_own &= not is_foreign(out / "report.html", REPORT_SIGNATURE)
+    is_own = "summary.json" in names and not is_foreign_file(out / "summary.json", '"oracle_auc"')
+    is_own &= not is_foreign_file(out / "report.html", REPORT_SIGNATURE)
     if others := sorted(names - _FILES if is_own else names):
         raise typer.BadParameter(f"{out} is not empty: it has {others[0]}; give --out a new folder")
 
 
-def _write(out: Path, seen: DemoResult, summary: Mapping[str, Number]) -> Path:
+def _write_results(out: Path, seen: DemoResult, summary: Mapping[str, Number]) -> Path:
     import json
     import platform
 
@@ -129,19 +129,19 @@ def _findings_table(summary: Mapping[str, Number]) -> Any:
     from rich.table import Table
     from rich.text import Text
 
-    from trilith.demo.findings import findings
+    from trilith.demo.findings import finding_tiles
 
     marks = {None: Text(""), True: Text("ok", "green"), False: Text("FAILED", "red")}
     table = Table(title="what the system did", title_justify="left", show_header=False, box=None)
     table.add_column(style="dim", no_wrap=True)
     table.add_column(max_width=80)
-    for finding in findings(summary):
+    for finding in finding_tiles(summary):
         text = Text.assemble((finding.value, "bold"), f": {finding.note} ", marks[finding.good])
         table.add_row(finding.name, text)
     return table
 
 
-def _next_steps() -> Any:
+def _next_steps_table() -> Any:
     from rich.table import Table
 
     from trilith.demo.findings import NEXT_STEPS
@@ -172,9 +172,9 @@ def _summary_table(summary: Mapping[str, Number], errors: Mapping[str, int]) -> 
         ("normalized entropy", "normalized_entropy"),
         ("calibration", "calibration"),
     ):
-        table.add_row(label, formatting.metric(summary[name]))
-    table.add_row("staleness p50", formatting.seconds(summary["staleness_p50_s"]))
-    table.add_row("staleness p99", formatting.seconds(summary["staleness_p99_s"]))
+        table.add_row(label, formatting.format_metric(summary[name]))
+    table.add_row("staleness p50", formatting.format_seconds(summary["staleness_p50_s"]))
+    table.add_row("staleness p99", formatting.format_seconds(summary["staleness_p99_s"]))
     for label, name in (
         ("rows", "rows"),
         ("rows admitted", "rows_admitted"),
@@ -183,8 +183,8 @@ def _summary_table(summary: Mapping[str, Number], errors: Mapping[str, int]) -> 
         ("predict requests", "predict_requests"),
     ):
         table.add_row(label, f"{summary[name]:,}")
-    table.add_row("predict p50", f"{formatting.metric(summary['predict_p50_ms'], 2)} ms")
-    table.add_row("predict p99", f"{formatting.metric(summary['predict_p99_ms'], 2)} ms")
+    table.add_row("predict p50", f"{formatting.format_metric(summary['predict_p50_ms'], 2)} ms")
+    table.add_row("predict p99", f"{formatting.format_metric(summary['predict_p99_ms'], 2)} ms")
     table.add_row("predict errors", f"{summary['predict_errors']:,}")
     for name, count in errors.items():
         table.add_row(f"  {name}", f"{count:,}")

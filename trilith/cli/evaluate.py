@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import exit_on_error
 
 if TYPE_CHECKING:
     from trilith.tools.evaluation.estimates import Estimates
@@ -75,38 +75,40 @@ def evaluate(
       trilith evaluate bandit.csv --propensity p --target new_policy_p
       trilith evaluate bandit.csv --propensity p --target 0.05      a uniform choice among 20
     """
-    with exit_codes(log, as_json=as_json):
+    with exit_on_error(log, as_json=as_json):
         from trilith.tools.evaluation.choice_log import ChoiceColumns, column_names, read_choices
-        from trilith.tools.evaluation.estimates import estimate
+        from trilith.tools.evaluation.estimates import estimate_reward
 
         known = column_names(log)
-        predicted, expected = _model(model, target, known)
+        predicted, expected = _model_columns(model, target, known)
         request = request or ("request_id" if "request_id" in known else None)
         choices, coverage = read_choices(
             log,
             ChoiceColumns(
                 reward=reward,
                 propensity=propensity,
-                target=_number(target),
+                target=_parse_target(target),
                 request=request,
                 place=place or ("position" if request and "position" in known else None),
                 predicted=predicted,
                 expected=expected,
             ),
         )
-        found = estimate(choices, confidence)
+        found = estimate_reward(choices, confidence)
     warnings = [*coverage.warnings, *found.warnings]
     if as_json:
         typer.echo(
             json.dumps(asdict(found) | coverage._asdict() | {"warnings": warnings}, indent=2)
         )
     else:
-        _show(found, coverage.left_out, reward, confidence)
+        _print_estimates(found, coverage.left_out, reward, confidence)
     for warning in warnings:
         typer.echo(warning, err=True)
 
 
-def _model(given: str | None, target: str, known: frozenset[str]) -> tuple[str | None, str | None]:
+def _model_columns(
+    given: str | None, target: str, known: frozenset[str]
+) -> tuple[str | None, str | None]:
     usual = ("score", "greedy_score")
     if given is None:
         return usual if target == "greedy" and known.issuperset(usual) else (None, None)
@@ -118,7 +120,7 @@ def _model(given: str | None, target: str, known: frozenset[str]) -> tuple[str |
     return predicted, expected
 
 
-def _number(target: str) -> str | float:
+def _parse_target(target: str) -> str | float:
     try:
         found = float(target)
     except ValueError:
@@ -130,10 +132,10 @@ def _number(target: str) -> str | float:
     return found
 
 
-def _show(found: Estimates, left_out: int, reward: str, confidence: float) -> None:
+def _print_estimates(found: Estimates, left_out: int, reward: str, confidence: float) -> None:
     from rich.table import Table
 
-    from trilith.cli.terminal.console import console
+    from trilith.cli.terminal.console import make_console
 
     table = Table("", f"{reward} per request", f"{100 * confidence:g} % interval")
     rows = {
@@ -147,7 +149,7 @@ def _show(found: Estimates, left_out: int, reward: str, confidence: float) -> No
             table.add_row(
                 name, f"{estimate.value:.5f}", f"{estimate.low:.5f} to {estimate.high:.5f}"
             )
-    screen = console()
+    screen = make_console()
     if found.effective < 1:
         screen.print(f"{reward} per request: {found.logged.value:.5f} under the logging policy")
         screen.print(

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.exit_codes import Exit, exit_codes
-from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
+from trilith.cli.exit_codes import Exit, exit_on_error
+from trilith.cli.terminal.access_options import AccessOptions, with_access_options  # typer reads it
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -38,7 +38,7 @@ events_app = typer.Typer(help=_HELP, no_args_is_help=True)
 
 
 @events_app.command()
-@with_access("events")
+@with_access_options("events")
 def append(
     file: Annotated[
         str,
@@ -61,7 +61,7 @@ def append(
         ),
     ] = None,
     *,
-    access: Access,
+    access: AccessOptions,
 ) -> None:
     """Send records to a stream of an events service, with exactly-once delivery.
 
@@ -74,14 +74,14 @@ def append(
       trilith events append clicks.parquet --stream clicks --target 127.0.0.1:8600
       tail -F clicks.jsonl | trilith events append - --stream clicks
     """
-    with exit_codes(file):
-        from trilith.cli.terminal.console import console
+    with exit_on_error(file):
+        from trilith.cli.terminal.console import make_console
         from trilith.ingest.events_service.client import EventsClient
 
-        left_out = _LeftOut()
+        left_out = _SkippedRecords()
         appended = 0
         with (
-            console(stderr=True).status(f"appending to {stream}", spinner="line") as line,
+            make_console(stderr=True).status(f"appending to {stream}", spinner="line") as line,
             EventsClient(target, token=access.token, tls=access.tls) as client,
         ):
             if not client.answers(_CALL_TIMEOUT_S):
@@ -91,7 +91,7 @@ def append(
                     soft_wrap=True,
                     markup=False,
                 )
-            records = _lines(left_out) if file == "-" else _batches(file, kind, left_out)
+            records = _read_stdin(left_out) if file == "-" else _read_batches(file, kind, left_out)
             for item in records:
                 client.append(stream, item)
                 appended += 1 if isinstance(item, dict) else item.num_rows
@@ -103,7 +103,7 @@ def append(
         raise typer.Exit(Exit.UNUSABLE)
 
 
-class _LeftOut:
+class _SkippedRecords:
     """Counts unreadable records and keeps descriptions of the first few."""
 
     def __init__(self) -> None:
@@ -116,14 +116,14 @@ class _LeftOut:
             self.examples.append(f"record {number:,}: {reason}: {record[:_SHOWN_CHARS]}")
 
 
-def _lines(left_out: _LeftOut) -> Iterator[dict[str, Any]]:
-    from trilith.ingest.sources.json_records import parsed_object
-    from trilith.ingest.sources.object_lines import json_records
+def _read_stdin(left_out: _SkippedRecords) -> Iterator[dict[str, Any]]:
+    from trilith.ingest.sources.json_records import parse_object
+    from trilith.ingest.sources.object_lines import iter_json_records
     from trilith.ingest.sources.records import printable
 
     stream = typer.get_binary_stream("stdin")
-    for number, record in enumerate(json_records(iter(stream.readline, b""))):
-        value = parsed_object(record)
+    for number, record in enumerate(iter_json_records(iter(stream.readline, b""))):
+        value = parse_object(record)
         if isinstance(value, dict) and value:
             yield value
         else:
@@ -131,7 +131,9 @@ def _lines(left_out: _LeftOut) -> Iterator[dict[str, Any]]:
             left_out.add(number, reason, printable(record))
 
 
-def _batches(path: str, kind: str | None, left_out: _LeftOut) -> Iterator[pa.RecordBatch]:
+def _read_batches(
+    path: str, kind: str | None, left_out: _SkippedRecords
+) -> Iterator[pa.RecordBatch]:
     from trilith.ingest.sources.files import find_files
     from trilith.job.opening.file import all_columns_reader
 
@@ -144,12 +146,12 @@ def _batches(path: str, kind: str | None, left_out: _LeftOut) -> Iterator[pa.Rec
 
 
 @events_app.command()
-@with_access("events")
+@with_access_options("events")
 def serve(
     folder: Annotated[Path, typer.Argument(help="Folder in which to store the streams.")],
     listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Listen address.")] = _LISTEN,
     *,
-    access: Access,
+    access: AccessOptions,
 ) -> None:
     """Run a standalone events service that stores incoming records, until Ctrl-C.
 
@@ -162,13 +164,13 @@ def serve(
       trilith events serve events
       trilith events serve events --listen 0.0.0.0:8600
     """
-    with exit_codes(str(folder)):
-        from trilith.base.local_path import local_path
+    with exit_on_error(str(folder)):
+        from trilith.base.local_path import resolve_local_path
         from trilith.base.rpc.tokens import token_source
         from trilith.cli.signals import StopOnSignal
         from trilith.ingest.events_service.server import EventsServer
 
-        folder = local_path(str(folder))
+        folder = resolve_local_path(str(folder))
         try:
             folder.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -196,35 +198,37 @@ def status(
       trilith events status events
       trilith events status events --json
     """
-    with exit_codes(str(folder)):
-        found = _streams(folder)
+    with exit_on_error(str(folder)):
+        found = _describe_streams(folder)
     if as_json:
         typer.echo(json.dumps(found, indent=2))
         return
     from rich.table import Table
 
     from trilith.base import formatting
-    from trilith.cli.terminal.console import console
+    from trilith.cli.terminal.console import make_console
 
     table = Table("stream", "first", "end", "size", "needed by")
     for name, stream in found.items():
         consumers = ", ".join(f"{who} from {at:,}" for who, at in stream["consumers"].items())
-        size = formatting.size(stream["bytes"])
+        size = formatting.format_bytes(stream["bytes"])
         table.add_row(name, f"{stream['first']:,}", f"{stream['end']:,}", size, consumers)
-    console().print(table)
+    make_console().print(table)
 
 
-def _streams(folder: Path) -> dict[str, dict[str, Any]]:
+def _describe_streams(folder: Path) -> dict[str, dict[str, Any]]:
     from trilith.base.clock import SystemClock
     from trilith.ingest.errors import SourceError
     from trilith.ingest.log.reader import LogReader
     from trilith.ingest.log.retention import committed_offsets
-    from trilith.ingest.log.segment import segments
+    from trilith.ingest.log.segment import list_segments
     from trilith.ingest.log.streams import LogStreams
     from trilith.ingest.sources.file_source import natural_key
 
     names = LogStreams(folder, SystemClock()).names()
-    partitions = (path for path in folder.glob("*/*") if path.name.isdecimal() and segments(path))
+    partitions = (
+        path for path in folder.glob("*/*") if path.name.isdecimal() and list_segments(path)
+    )
     names = sorted(
         [*names, *(str(path.relative_to(folder)) for path in partitions)], key=natural_key
     )
@@ -234,9 +238,9 @@ def _streams(folder: Path) -> dict[str, dict[str, Any]]:
     for name in names:
         log = LogReader(folder / name)
         found[name] = {
-            "first": log.first,
-            "end": log.present_end().end,
-            "bytes": sum(segment.path.stat().st_size for segment in segments(log.folder)),
+            "first": log.first_offset,
+            "end": log.durable_end().end,
+            "bytes": sum(segment.path.stat().st_size for segment in list_segments(log.folder)),
             "consumers": dict(committed_offsets(log.folder)),
         }
     return found
@@ -259,22 +263,22 @@ def tail(
       trilith events tail events/clicks
       trilith events tail events/clicks -n 0 --follow | jq .item
     """
-    with exit_codes(str(path)):
+    with exit_on_error(str(path)):
         from trilith.ingest.sources.log_source import LogSource
-        from trilith.model.columns.packed import unpacked
+        from trilith.model.columns.packed import unpack_columns
 
         # Open without following first, because following would create a missing log.
         source = LogSource(path, follow=False)
         if follow:
             source = LogSource(path)
         readers = {
-            name: source.read(name, max(0, source.records(name) - records))
+            name: source.read(name, max(0, source.count_records(name) - records))
             for name in source.partitions()
         }
         while True:
             for reader in readers.values():
-                for chunk in takewhile(lambda chunk: not chunk.is_quiet, reader):
-                    for record in unpacked(chunk.columns).to_pylist():
+                for chunk in takewhile(lambda chunk: not chunk.is_idle_marker, reader):
+                    for record in unpack_columns(chunk.columns).to_pylist():
                         typer.echo(json.dumps(record, default=str, ensure_ascii=False))
             if not follow:
                 return

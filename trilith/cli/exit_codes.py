@@ -42,7 +42,7 @@ _SHOWN = 200
 
 
 @contextmanager
-def exit_codes(subject: str, *, as_json: bool = False) -> Iterator[None]:
+def exit_on_error(subject: str, *, as_json: bool = False) -> Iterator[None]:
     """Catch a Trilith error, print its message to standard error, and exit with its code.
 
     Messages start with `subject`. With as_json, the error is also printed as JSON. Any other exception is a

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from trilith.base.jit.compilation import on_first_compile
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.options import Checkpoint, JobFile, ServerTargets, StoreToRead
-from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
+from trilith.cli.terminal.access_options import AccessOptions, with_access_options  # typer reads it
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.serving.requests import FeatureValue
 
 
-@with_access("predict")
+@with_access_options("predict")
 def explain(
     job_file: JobFile,
     candidate: Annotated[
@@ -77,7 +77,7 @@ def explain(
     ] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
     *,
-    access: Access,
+    access: AccessOptions,
 ) -> None:
     """Show how much each feature contributes to a prediction.
 
@@ -104,20 +104,20 @@ def explain(
             "IDs of a running job, use ps-admin inspect slot N --heaviest"
         )
     with (
-        exit_codes(str(job_file), as_json=as_json),
+        exit_on_error(str(job_file), as_json=as_json),
         on_first_compile(lambda line: typer.echo(line, err=True)),
     ):
         from trilith.job import load_job
         from trilith.job.planner import configure
-        from trilith.job.schema.compatibility import require
+        from trilith.job.schema.compatibility import require_compatible
 
         job = load_job(job_file)
-        require(job.document, "explain")
+        require_compatible(job.document, "explain")
         plan = configure(job, store=store)
         if slot is not None:
-            _show_heaviest(plan, slot, rows, epoch, as_json=as_json)
+            _show_largest(plan, slot, rows, epoch, as_json=as_json)
             return
-        slate = _slate(plan, context or [], candidate or [], beside or [])
+        slate = _parse_slate(plan, context or [], candidate or [], beside or [])
         _show_prediction(plan, slate, epoch, target, label, as_json=as_json, access=access)
 
 
@@ -129,14 +129,16 @@ class _Slate(NamedTuple):
     beside: Sequence[Mapping[str, FeatureValue]]
 
 
-def _slate(plan: ModelSpec, context: list[str], candidate: list[str], beside: list[str]) -> _Slate:
+def _parse_slate(
+    plan: ModelSpec, context: list[str], candidate: list[str], beside: list[str]
+) -> _Slate:
     """Parse the candidate options. Warn if the model compares items but no other item was given."""
-    from trilith.cli.predict import candidates_in, merged
+    from trilith.cli.predict import parse_candidates, parse_features
     from trilith.serving.predict.inputs import input_fields
 
     features = plan.examples.features
     fields = input_fields(features)
-    others = [candidate for given in beside for candidate in candidates_in(given, fields)]
+    others = [candidate for given in beside for candidate in parse_candidates(given, fields)]
     if features.statistics is None or not features.statistics.depend_on_slate:
         others = []
     elif not others:
@@ -145,7 +147,7 @@ def _slate(plan: ModelSpec, context: list[str], candidate: list[str], beside: li
             "with --beside, and their shared features with --context",
             err=True,
         )
-    return _Slate(merged(context, fields), merged(candidate, fields), others)
+    return _Slate(parse_features(context, fields), parse_features(candidate, fields), others)
 
 
 def _show_prediction(
@@ -156,27 +158,27 @@ def _show_prediction(
     label: str,
     *,
     as_json: bool,
-    access: Access,
+    access: AccessOptions,
 ) -> None:
     from trilith.cli.predict import version_text
-    from trilith.cli.terminal.console import console
+    from trilith.cli.terminal.console import make_console
 
     example = {**slate.context, **slate.candidate}
     found = (
-        _from_server(slate, target, label, access)
+        _explain_from_server(slate, target, label, access)
         if target
-        else _from_store(plan, slate, epoch, label)
+        else _explain_from_store(plan, slate, epoch, label)
     )
     if as_json:
-        typer.echo(json.dumps(_as_object(plan, example, found), indent=2))
+        typer.echo(json.dumps(_explanation_to_json(plan, example, found), indent=2))
         return
-    screen = console()
-    screen.print(_table(plan, example, found, label))
+    screen = make_console()
+    screen.print(_contributions_table(plan, example, found, label))
     screen.print(version_text(found), style="dim", soft_wrap=True)
 
 
-def _from_server(
-    slate: _Slate, target: list[str], label: str, access: Access
+def _explain_from_server(
+    slate: _Slate, target: list[str], label: str, access: AccessOptions
 ) -> ExplainedPrediction:
     from trilith.serving.client import PredictClient
 
@@ -184,7 +186,7 @@ def _from_server(
         return client.explain(slate.context, slate.candidate, beside=slate.beside, label=label)
 
 
-def _from_store(
+def _explain_from_store(
     plan: JobConfig, slate: _Slate, epoch: str | None, label: str
 ) -> ExplainedPrediction:
     from trilith.base.clock import SystemClock
@@ -201,26 +203,31 @@ def _from_store(
     return predictor.explain(query, label)
 
 
-def _values(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dict[str, str]:
+def _display_values(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dict[str, str]:
     """Return each feature's value as display text. A feature cross shows the values that it combines."""
-    from trilith.cli.predict import shown
+    from trilith.cli.predict import format_value
 
     features = {feature.name: feature for feature in plan.examples.features.features}
-    there = {**example, **_computed(plan, example)}
+    there = {**example, **_computed_features(plan, example)}
 
-    def value(name: str) -> str:
+    def display_value(name: str) -> str:
         feature = features[name]
         if feature.reads == "features":
-            return " × ".join(map(value, feature.members))
+            return " × ".join(map(display_value, feature.member_names))
         # Time features and features filled in from the stream read no column.
         without = "now" if feature.reads == "time" else "from the stream"
         unsaid = "missing" if feature.attribute_of is None else "last known value"
-        return " × ".join(shown(there.get(name)) or unsaid for name in feature.columns) or without
+        return (
+            " × ".join(format_value(there.get(name)) or unsaid for name in feature.columns)
+            or without
+        )
 
-    return {name: value(name) for name in features}
+    return {name: display_value(name) for name in features}
 
 
-def _computed(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dict[str, FeatureValue]:
+def _computed_features(
+    plan: ModelSpec, example: Mapping[str, FeatureValue]
+) -> dict[str, FeatureValue]:
     from trilith.model.columns.values import python_value
     from trilith.serving.predict.inputs import input_fields
     from trilith.serving.predict.query import QueryRules, read_query
@@ -242,7 +249,7 @@ def _computed(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dict[str,
     }
 
 
-def _grouped(
+def _group_contributions(
     plan: ModelSpec, contributions: Sequence[Contribution]
 ) -> list[tuple[Contribution, int]]:
     """Sum the contributions of the statistics of each ID feature or pair, and return each sum's size.
@@ -253,12 +260,12 @@ def _grouped(
     from trilith.model.features.statistic import Statistic
 
     spec = plan.examples.features
-    if not spec.counted_names:
+    if not spec.counted_feature_names:
         return [(contribution, 1) for contribution in contributions]
     own = {feature.name for feature in spec.features if not isinstance(feature, Statistic)}
     ids = {
-        *(feature.name for feature in spec.with_fids),
-        *(spec.pairs.key_features if spec.pairs else ()),
+        *(feature.name for feature in spec.fid_features),
+        *(spec.pair_counts.key_features if spec.pair_counts else ()),
     }
     pairs = [f"{first}{sign}{other}" for first in ids for other in ids for sign in (" & ", " > ")]
     counted = sorted([*ids, *pairs], key=len, reverse=True)
@@ -274,12 +281,12 @@ def _grouped(
     return list(found.values())
 
 
-def _as_object(
+def _explanation_to_json(
     plan: ModelSpec, example: Mapping[str, FeatureValue], found: ExplainedPrediction
 ) -> dict[str, Any]:
     from trilith.cli.predict import version_json
 
-    explanation, values = found.explanation, _values(plan, example)
+    explanation, values = found.explanation, _display_values(plan, example)
     return {
         "probability": found.probability,
         "logit": explanation.logit,
@@ -293,32 +300,33 @@ def _as_object(
                 "together": contribution.together,
                 "unknown_fids": found.unknown_fids.get(contribution.feature, 0),
             }
-            for contribution, _ in _grouped(plan, explanation.contributions)
+            for contribution, _ in _group_contributions(plan, explanation.contributions)
         ],
         **version_json(found),
     }
 
 
-def _table(
+def _contributions_table(
     plan: ModelSpec, example: Mapping[str, FeatureValue], found: ExplainedPrediction, label: str
 ) -> Any:
     from rich.table import Table
 
     from trilith.base import formatting
 
-    explanation, values = found.explanation, _values(plan, example)
+    explanation, values = found.explanation, _display_values(plan, example)
     table = Table("feature", "value", show_footer=True)
     table.columns[0].footer = "logit"
-    table.columns[1].footer = f"{label or plan.examples.answers[0]} {found.probability:.4f}"
+    table.columns[1].footer = f"{label or plan.examples.output_names[0]} {found.probability:.4f}"
     table.add_column("contribution", justify="right", footer=f"{explanation.logit:+.4f}")
     table.add_column("alone", justify="right")
     table.add_column("together", justify="right")
     table.add_row("", "no feature is known", f"{explanation.baseline:+.4f}", "", "")
-    grouped = _grouped(plan, explanation.contributions)
+    grouped = _group_contributions(plan, explanation.contributions)
     for contribution, count in sorted(grouped, key=lambda pair: -abs(pair[0].total)):
         unknown = " (no embedding)" if found.unknown_fids.get(contribution.feature) else ""
         value = (
-            values.get(contribution.feature) or f"{formatting.count(count, 'number')} of the stream"
+            values.get(contribution.feature)
+            or f"{formatting.format_count(count, 'number')} of the stream"
         )
         table.add_row(
             contribution.feature,
@@ -330,31 +338,31 @@ def _table(
     return table
 
 
-def _show_heaviest(
+def _show_largest(
     plan: JobConfig, slot: str, rows: int, epoch: str | None, *, as_json: bool
 ) -> None:
     from trilith.base.errors import NoStoreError
-    from trilith.cli.admin.inspection import slots_object
-    from trilith.cli.terminal.console import console
+    from trilith.cli.admin.inspection import slots_to_json
+    from trilith.cli.terminal.console import make_console
     from trilith.cluster.admin.offline.store import OfflineStore
-    from trilith.serving.exploration.uncertainty import own_estimator
+    from trilith.serving.exploration.uncertainty import core_estimator
 
     if plan.store is None:
         raise NoStoreError("listing a feature's top IDs")
-    store = OfflineStore.at(plan.store.url)
+    store = OfflineStore.open(plan.store.url)
     manifest = store.manifest(epoch)
-    number = _slot_number(slot, manifest.description.features or ())
+    number = _resolve_slot(slot, manifest.description.features or ())
     found = store.inspect_slot(number, None, rows, "weight", at=str(manifest.at.epoch))
     if as_json:
-        typer.echo(json.dumps(slots_object(found), indent=2))
+        typer.echo(json.dumps(slots_to_json(found), indent=2))
         return
     # A model with its own uncertainty stores sums of evidence instead of weights.
-    has_weight = (model := plan.make_model()).leading_zeros > 0 and own_estimator(model) is None
+    has_weight = (model := plan.make_model()).leading_zeros > 0 and core_estimator(model) is None
     for inspected in found:
-        console().print(_heaviest_table(inspected, has_weight=has_weight))
+        make_console().print(_largest_weights_table(inspected, has_weight=has_weight))
 
 
-def _heaviest_table(slot: InspectedSlot, *, has_weight: bool) -> Any:
+def _largest_weights_table(slot: InspectedSlot, *, has_weight: bool) -> Any:
     import math
 
     from rich.table import Table
@@ -369,15 +377,15 @@ def _heaviest_table(slot: InspectedSlot, *, has_weight: bool) -> Any:
     for row in slot.examples:
         seen_us = None if row.last_seen_s is None else row.last_seen_s * 1_000_000
         table.add_row(
-            screen.fid(row.fid) if row.name is None else row.name,
+            screen.format_fid(row.fid) if row.name is None else row.name,
             f"{row.weights[0]:+.4f}" if has_weight else formatting.UNKNOWN,
             f"{math.hypot(*row.weights):.4f}",
-            formatting.instant(seen_us),
+            formatting.format_timestamp(seen_us),
         )
     return table
 
 
-def _slot_number(slot: str, features: Features) -> int:
+def _resolve_slot(slot: str, features: Features) -> int:
     """Resolve a feature name or slot number to a slot. Raises SpecError."""
     from trilith.base.errors import SpecError
 

@@ -65,26 +65,26 @@ def serve_frozen(
     job_file: Path, store: str | None, options: FrozenOptions, *, plain: bool, quiet: bool
 ) -> None:
     """Serve a checkpoint until a signal arrives."""
-    from trilith.cli.run_setup import served_job
+    from trilith.cli.run_setup import load_job_for_serving
 
     # With --listen or --part, do not open the job file's ports for predictions.
     replicas = int(options.listen is None and options.part is None)
-    with served_job(job_file, http=options.http, replicas=replicas) as job:
+    with load_job_for_serving(job_file, http=options.http, replicas=replicas) as job:
         from trilith.job.planner import configure
-        from trilith.job.schema.compatibility import require
+        from trilith.job.schema.compatibility import require_compatible
 
         plan = configure(job, store=store)
         if options.part or options.parts:
-            require(job.document, "--parts", typer.BadParameter)
+            require_compatible(job.document, "--parts", typer.BadParameter)
         _serve(plan, options, plain=plain, quiet=quiet)
 
 
 def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool) -> None:
     from trilith.base.clock import SystemClock
-    from trilith.base.units import Routine
-    from trilith.cli.predict import freshness
-    from trilith.cli.reporter import reporting
-    from trilith.cli.run_setup import exit_if_compiling, unless_stopped
+    from trilith.base.units import RoutineMessage
+    from trilith.cli.predict import describe_freshness
+    from trilith.cli.reporter import open_reporter
+    from trilith.cli.run_setup import exit_if_compiling, run_unless_stopped
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.job_processes import with_events
     from trilith.job.opening.checkpoint import open_checkpoint
@@ -102,7 +102,7 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
             part = Part.parse(options.part)
         except ConfigError as error:
             raise typer.BadParameter(f"--part: {error}") from error
-    addresses = [_addresses(part) for part in options.parts or ()]
+    addresses = [_parse_addresses(part) for part in options.parts or ()]
     if part is not None and addresses:
         raise typer.BadParameter(
             "--part and --parts cannot be combined: use --part on embedding servers, and --parts on "
@@ -113,9 +113,9 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
     with (
         StopOnSignal(reloads=True) as signals,
         exit_if_compiling(plan.name, signals, is_done=True),
-        reporting(plan.name, plain=plain, quiet=quiet) as reporter,
+        open_reporter(plan.name, plain=plain, quiet=quiet) as reporter,
     ):
-        reporter.step("reading the model")
+        reporter.show_step("reading the model")
         checkpoint = open_checkpoint(
             plan, plan.store_url, options.checkpoint, reporter.notify, is_served=True
         )
@@ -123,68 +123,72 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
         with ExitStack() as ends:
             server: AnyServer | RowsServer
             if part is not None:
-                server = _holding(replica, part, config, options.listen)
+                server = _serve_rows(replica, part, config, options.listen)
                 what = f"holding part {part} of {plan.name}, {replica.stats().rows:,} rows,"
             else:
-                others = _read_parts(replica, addresses, config) if addresses else None
+                others = _connect_to_parts(replica, addresses, config) if addresses else None
                 predictor = checkpoint.spec.predictor(replica, clock, others)
                 if others is not None:
                     # Threads that wait for embeddings leave the CPU free for other predictions.
                     config = replace(config, parallel_predictions=config.threads)
-                    reporter.step("waiting for the parts")
+                    reporter.show_step("waiting for the parts")
                     ends.callback(others.close)
-                    if not others.wait_reached(
+                    if not others.wait_reachable(
                         signals.stop, reporter.notify, predictor.warm_up_model
                     ):
                         return
                 else:
-                    reporter.step("preparing the model")
-                    unless_stopped(predictor.warm_up_model, signals.stop)
-                server = _started(predictor, config, options.listen)
+                    reporter.show_step("preparing the model")
+                    run_unless_stopped(predictor.warm_up_model, signals.stop)
+                server = _start_server(predictor, config, options.listen)
                 if url := http_url(server):
                     reporter.notify(f"serving HTTP at {url}")
                 what = f"serving {plan.name}"
             ends.callback(server.stop)
             version = replica.version()
-            fresh = freshness(version, version.staleness_s(clock.now_us()))
+            fresh = describe_freshness(version, version.staleness_s(clock.now_us()))
             reporter.notify(
                 f"{what} on {server.target}, frozen at epoch {checkpoint.manifest.at.epoch}, {fresh}; Ctrl-C stops"
             )
             signals.stop.wait()
             reporter.notify(
-                Routine(f"stopped by {signals.cause}: finishing the requests in flight")
+                RoutineMessage(
+                    f"stopped by {signals.signal_name}: finishing the requests in flight"
+                )
             )
-            server.withdraw()
+            server.mark_not_ready()
             threading.Event().wait(signals.notice_s(config.notice_s))
 
 
-def _started(predictor: Predictor, config: ServingConfig, listen: str | None) -> AnyServer:
+def _start_server(predictor: Predictor, config: ServingConfig, listen: str | None) -> AnyServer:
     """Start a server at `listen`. If that is None, use the job file's port, or a free port if it is busy."""
     from trilith.base.clock import SystemClock
     from trilith.serving.starting import start_server, start_with_port_fallback
 
     if listen is None:
         return start_with_port_fallback(predictor, SystemClock(), config)
-    return start_server(predictor, SystemClock(), _listening(config, listen))
+    return start_server(predictor, SystemClock(), _with_address(config, listen))
 
 
-def _holding(replica: Replica, part: Part, config: ServingConfig, listen: str | None) -> RowsServer:
+def _serve_rows(
+    replica: Replica, part: Part, config: ServingConfig, listen: str | None
+) -> RowsServer:
     """Start an embedding server at exactly the configured address. Raises ServerStartError."""
     from trilith.serving.sharded.rows_service import RowsServer
 
-    server = RowsServer(replica, part, config if listen is None else _listening(config, listen))
+    server = RowsServer(replica, part, config if listen is None else _with_address(config, listen))
     server.start()
     return server
 
 
-def _listening(config: ServingConfig, listen: str) -> ServingConfig:
+def _with_address(config: ServingConfig, listen: str) -> ServingConfig:
     host, _, port = listen.rpartition(":")
     if not host or not port.isdecimal():
         raise typer.BadParameter(f"--listen {listen} is not HOST:PORT; for instance 127.0.0.1:8501")
     return replace(config, host=host, port=int(port), metrics_port=None)
 
 
-def _addresses(given: str) -> list[str]:
+def _parse_addresses(given: str) -> list[str]:
     from trilith.base.rpc.addresses import is_host_port
 
     found = [part.strip() for part in given.split(",")]
@@ -196,19 +200,19 @@ def _addresses(given: str) -> list[str]:
     return found
 
 
-def _read_parts(
+def _connect_to_parts(
     replica: Replica, addresses: Sequence[Sequence[str]], config: ServingConfig
 ) -> OtherParts:
     """Connect a replica to the embedding servers, using the job's own token and TLS settings."""
-    from trilith.base.rpc.certificates import to_own_server
-    from trilith.base.rpc.tokens import ClientToken, first_of
+    from trilith.base.rpc.certificates import internal_client_tls
+    from trilith.base.rpc.tokens import ClientToken, pick_internal_token
     from trilith.serving.sharded.other_parts import OtherParts
     from trilith.serving.sharded.part import Part
     from trilith.serving.sharded.part_client import PartClient
     from trilith.serving.sharded.version_rules import OneVersion
 
     rule = OneVersion(replica.version())
-    token, tls = ClientToken(first_of(config.tokens)), to_own_server(config.tls)
+    token, tls = ClientToken(pick_internal_token(config.tokens)), internal_client_tls(config.tls)
     return OtherParts(
         replica,
         [

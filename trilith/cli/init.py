@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.output_files import check_not_input, write_output
 
 if TYPE_CHECKING:
@@ -152,15 +152,15 @@ def init(
       trilith init clicks.csv --label clicked --online --places 3 && trilith serve job.yaml
     """
     from trilith.base.clock import SystemClock
-    from trilith.base.redaction import printable_url
-    from trilith.cli.terminal.console import console
+    from trilith.base.redaction import redact_url
+    from trilith.cli.terminal.console import make_console
     from trilith.job.planner import configure
     from trilith.job.schema.job_file import parse_job
     from trilith.tools.init import job_text
-    from trilith.tools.init.draft import draft_job, with_pairs
+    from trilith.tools.init.draft import add_pair_counts, draft_job
     from trilith.tools.init.drafter import Options
     from trilith.tools.init.errors import InitError
-    from trilith.tools.init.exploration import exploring
+    from trilith.tools.init.exploration import add_exploration
     from trilith.tools.init.sample import FormatOptions
 
     if any("=" not in option for option in kind or ()):
@@ -186,45 +186,45 @@ def init(
         user=user,
         guest=guest,
         event=event,
-        weights=dict(map(_weight, weight or ())),
+        weights=dict(map(_parse_weight, weight or ())),
         repeats=repeats,
         online=online,
     )
-    with exit_codes(printable_url(data), as_json=as_json):
+    with exit_on_error(redact_url(data), as_json=as_json):
         if output.exists() and not force:
             raise InitError(f"{output} already exists; give --force to overwrite it, or --output")
         if output.exists() and Path(data).exists() and output.samefile(data):
             raise InitError("--output is the data file; choose another name")
         if output.exists():
             check_not_input(output, Path(), data)
-        with console(stderr=True).status("profiling the data", spinner="line"):
+        with make_console(stderr=True).status("profiling the data", spinner="line"):
             draft = draft_job(data, options)
         name = name or job_text.job_name(data, output.parent, online=online)
-        draft = job_text.placed(draft, data, output.parent, name)
+        draft = job_text.add_paths(draft, data, output.parent, name)
         if online:
-            draft = job_text.closed_loop(draft, name, window, SystemClock().now_us())
+            draft = job_text.make_closed_loop(draft, name, window, SystemClock().now_us())
         if online and draft.label is not None:
-            draft = exploring(draft, options, places)
+            draft = add_exploration(draft, options, places)
         elif places > 1:
             raise InitError("--places needs --online and a label; leave it out")
         if model is None:
-            draft = with_pairs(draft)
-        text = job_text.job_text(draft, name, output.name)
+            draft = add_pair_counts(draft)
+        text = job_text.render_job_file(draft, name, output.name)
         job = parse_job(text, file=f"{output} (not written)", folder=output.parent.absolute())
         configure(job)
         write_output(output, text)
     notes = list(draft.notes)
-    store = job_text.store_of(name)
+    store = job_text.store_path(name)
     if (output.parent / store).exists():
         notes.append(f"the job will resume from {store}; to train a new model, give another --name")
     command = f"trilith {'serve' if online else 'train'} {shlex.quote(str(output))}"
     if as_json:
-        typer.echo(json.dumps(_as_object(draft, name, output, notes, command), indent=2))
+        typer.echo(json.dumps(_draft_to_json(draft, name, output, notes, command), indent=2))
     else:
-        _show(draft, output, notes, command)
+        _print_draft(draft, output, notes, command)
 
 
-def _weight(given: str) -> tuple[str, float]:
+def _parse_weight(given: str) -> tuple[str, float]:
     name, _, number = given.rpartition("=")
     with suppress(ValueError):
         if name and -1 <= (weight := float(number)) <= 100:
@@ -234,18 +234,22 @@ def _weight(given: str) -> tuple[str, float]:
     )
 
 
-def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
+def _print_draft(draft: Draft, output: Path, notes: list[str], command: str) -> None:
     from rich.text import Text
 
-    from trilith.cli.terminal.console import console
-    from trilith.tools.init.job_text import examples, feature_runs, left_out_lines
+    from trilith.cli.terminal.console import make_console
+    from trilith.tools.init.job_text import (
+        example_commands,
+        group_numbered_features,
+        left_out_lines,
+    )
 
-    screen = console()
+    screen = make_console()
 
-    def line(heading: str, text: str) -> None:
+    def print_line(heading: str, text: str) -> None:
         screen.print(Text.assemble((f"{heading:10}", "bold"), text), soft_wrap=True)
 
-    def settings(section: dict[str, Any]) -> str:
+    def format_settings(section: dict[str, Any]) -> str:
         shown = {key: value for key, value in section.items() if key not in ("path", "columns")}
         return ", ".join(
             f"{key} {value if key == 'format' else json.dumps(value)}"
@@ -254,48 +258,50 @@ def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
 
     sections, reasons = draft.sections, draft.reasons
     read = "all" if draft.sample.is_complete else "a sample of"
-    line(
+    print_line(
         "data",
-        f"{settings(draft.sample.source)}; read {read} {len(draft.sample.records):,} records",
+        f"{format_settings(draft.sample.source)}; read {read} {len(draft.sample.records):,} records",
     )
     if draft.label is not None:
         label = draft.label.section or {}
         rule = f" {label['positive_if']}" if "positive_if" in label else ""
-        line("label", f"{draft.label.column.name}{rule}: {draft.label.reason}")
+        print_line("label", f"{draft.label.column.name}{rule}: {draft.label.reason}")
     time = sections.get("event_time", {})
     unit = f" (--time-format {time['unit']})" if "unit" in time else ""
     column = f"{time['column']}{unit}: " if "column" in time else ""
-    line(
+    print_line(
         "time",
         column
         + reasons.get(
             "event_time", "the time of each request" if draft.label else "when each event arrives"
         ),
     )
-    runs = list(feature_runs(draft.features))
+    runs = list(group_numbered_features(draft.features))
     width = max(len(entry["name"]) for entry, _ in runs)
     for at, (entry, reason) in enumerate(runs):
-        line("" if at else "features", f"{entry['name']:{width}}  {entry['kind']:12}  {reason}")
+        print_line(
+            "" if at else "features", f"{entry['name']:{width}}  {entry['kind']:12}  {reason}"
+        )
     for at, text in enumerate(left_out_lines(draft)):
-        line("" if at else "left out", text)
-    line("model", f"{sections['model']['kind']}: {reasons['model']}")
+        print_line("" if at else "left out", text)
+    print_line("model", f"{sections['model']['kind']}: {reasons['model']}")
     for key in ("repeats", "weights"):
         if key in sections["model"]:
-            line(key, f"{json.dumps(sections['model'][key])}: {reasons[f'model.{key}']}")
+            print_line(key, f"{json.dumps(sections['model'][key])}: {reasons[f'model.{key}']}")
     if "pairs" in sections:
-        line("pairs", reasons["pairs"])
+        print_line("pairs", reasons["pairs"])
     if "bandit" in sections:
-        line("bandit", f"{settings(sections['bandit'])}: {reasons['bandit']}")
+        print_line("bandit", f"{format_settings(sections['bandit'])}: {reasons['bandit']}")
     if "join" in sections:
-        line("join", reasons["join"])
-    for keyword, _, call in examples(draft):
-        line(keyword, call)
+        print_line("join", reasons["join"])
+    for keyword, _, call in example_commands(draft):
+        print_line(keyword, call)
     for note in notes:
-        line("note", note)
+        print_line("note", note)
     screen.print(f"\nWrote {output}. Next: {command}", soft_wrap=True)
 
 
-def _as_object(
+def _draft_to_json(
     draft: Draft, name: str, output: Path, notes: list[str], command: str
 ) -> dict[str, Any]:
     from dataclasses import asdict

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.options import JobFile, Reset, StoreToRead
 from trilith.cli.reference import reference
 
@@ -57,32 +57,32 @@ def validate(
       trilith job validate my-job.yaml --no-data
       trilith job validate my-job.yaml --json | jq .data.columns
     """
-    from trilith.cli.terminal.console import console
+    from trilith.cli.terminal.console import make_console
     from trilith.cluster.coordinator.recovery import check_plan
     from trilith.ingest.errors import SourceError
     from trilith.job import load_job
-    from trilith.job.data_notes.notes import data_notes
+    from trilith.job.data_notes.notes import collect_data_warnings
     from trilith.job.opening.feedback import check_feedback_path
-    from trilith.job.opening.join import awaits_first_events
+    from trilith.job.opening.join import is_awaiting_first_events
     from trilith.job.plan import Plan
-    from trilith.job.planner import configure, resolve
+    from trilith.job.planner import configure, resolve_plan
     from trilith.job.replica_memory import check_replica_memory
     from trilith.job.schema.document import ErrorLocations
     from trilith.ps.store.resume import ResumeSpec
 
-    with exit_codes(str(job_file), as_json=as_json):
+    with exit_on_error(str(job_file), as_json=as_json):
         job = load_job(job_file)
-        has_data = data and not awaits_first_events(job)
+        has_data = data and not is_awaiting_first_events(job)
         missing = None
         try:
-            plan = (resolve if has_data else configure)(job, store=store)
+            plan = (resolve_plan if has_data else configure)(job, store=store)
         except SourceError as error:  # describe the job before reporting this
             plan, missing = configure(job, store=store), error
         fitted = check_plan(plan, ResumeSpec(None, tuple(reset or ())))
         check_feedback_path(job, ErrorLocations(job.document))
         check_replica_memory(fitted.plan, fitted.rows or {}, ErrorLocations(job.document))
-        screen = console(quiet=as_json)
-        _show(screen, fitted.plan, job.settings.model)
+        screen = make_console(quiet=as_json)
+        _print_plan(screen, fitted.plan, job.settings.model)
         for line in (*fitted.changes, *fitted.plan.warnings):
             screen.print(line, soft_wrap=True)
         if missing is not None:
@@ -90,23 +90,23 @@ def validate(
         found = None
         if data and not has_data:
             screen.print("data  none yet: its stream begins with the first events", soft_wrap=True)
-            for note in data_notes(job, plan.examples, None, workers=plan.train.workers):
+            for note in collect_data_warnings(job, plan.examples, None, workers=plan.train.workers):
                 screen.print(f"  {note}", soft_wrap=True)
         elif isinstance(fitted.plan, Plan):
             from trilith.base import formatting
             from trilith.ingest.sources.staged import StagedSource
-            from trilith.job.data_notes.data_facts import data_facts
+            from trilith.job.data_notes.data_facts import profile_data
 
             # The default spinner uses characters that an ASCII terminal lacks.
-            with console(stderr=True).status("checking the data", spinner="line"):
-                found = data_facts(fitted.plan)
+            with make_console(stderr=True).status("checking the data", spinner="line"):
+                found = profile_data(fitted.plan)
             if isinstance(fitted.plan.source, StagedSource):
-                until = formatting.instant(fitted.plan.source.until_us)
+                until = formatting.format_timestamp(fitted.plan.source.until_us)
                 screen.print(f"stages  history up to {until} UTC, then the live stream")
-            _show_data(screen, found)
+            _print_data_summary(screen, found)
     if as_json:
-        typer.echo(json.dumps(_as_object(fitted, found), indent=2))
-    with exit_codes(str(job_file)):
+        typer.echo(json.dumps(_validation_to_json(fitted, found), indent=2))
+    with exit_on_error(str(job_file)):
         if found is not None and found.rejection is not None:
             raise found.rejection
 
@@ -133,7 +133,7 @@ def schema() -> None:
     typer.echo(json.dumps(found | {"required": required} | either, indent=2))
 
 
-def _show(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
+def _print_plan(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
     from rich.box import SIMPLE_HEAD
     from rich.table import Table
     from rich.text import Text
@@ -143,14 +143,14 @@ def _show(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
     from trilith.job import facts
     from trilith.job.model_recipe import recipe_facts
 
-    def line(heading: str, text: str) -> None:
+    def print_line(heading: str, text: str) -> None:
         screen.print(Text.assemble((heading, "bold"), "  ", text), soft_wrap=True)
 
     train, serve = plan.train, plan.serve
-    line(
+    print_line(
         plan.name,
         f"{len(plan.shards)} shard(s), {serve.replicas} replica(s), model sync every "
-        f"{formatting.seconds(serve.sync_interval_s)}",
+        f"{formatting.format_seconds(serve.sync_interval_s)}",
     )
     features = Table("feature", "kind", "reads", box=SIMPLE_HEAD)
     for heading in ("slot", "table", "ttl", "admission"):
@@ -167,23 +167,23 @@ def _show(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
             feature.admission,
         )
     screen.print(features)
-    line("model", facts.model_facts(plan, model))
+    print_line("model", facts.describe_model(plan, model))
     show_recipe(screen, recipe_facts(plan.recipe, plan.mode))
-    if counted := facts.statistics_facts(plan):
-        line("statistics", counted)
+    if counted := facts.describe_statistics(plan):
+        print_line("statistics", counted)
     for table in facts.table_facts(plan):
-        line(
+        print_line(
             f"table {table.name}",
             f"{table.weights} weights + {table.state} floats of state, {table.row_bytes} bytes per row, "
-            f"{formatting.size(table.bytes_per_million)} per million rows with the index",
+            f"{formatting.format_bytes(table.bytes_per_million)} per million rows with the index",
         )
-        line("", f"{table.optimizer}; initializer {table.initializer}; {table.capacity}")
-    if state := facts.recommender_facts(plan):
-        line("state", state)
+        print_line("", f"{table.optimizer}; initializer {table.initializer}; {table.capacity}")
+    if state := facts.describe_recommender(plan):
+        print_line("state", state)
     if plan.examples.named:
-        line("names", facts.names_facts(plan))
+        print_line("names", facts.describe_stored_names(plan))
     if train.unique is not None:
-        line("unique", facts.unique_facts(plan))
+        print_line("unique", facts.describe_deduplication(plan))
     dense = Table(box=SIMPLE_HEAD)
     for heading in ("dense variable", "shape", "floats", "shard"):
         dense.add_column(heading, justify="left" if heading == "dense variable" else "right")
@@ -194,20 +194,20 @@ def _show(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
         dense.add_row(variable.name, shape, f"{variable.size:,}", owner)
     if variables:
         total = sum(variable.size for variable in variables)
-        line("dense", f"{total:,} floats, {variables[0].optimizer}")
+        print_line("dense", f"{total:,} floats, {variables[0].optimizer}")
         screen.print(dense)
     if train.standbys:
-        line("standbys", f"{train.standbys} for each shard")
-    line("store", facts.store_facts(plan))
-    line("admin", facts.service_facts(plan.admin))
-    line("status page", facts.service_facts(plan.status_page))
-    line("cluster", facts.cluster_facts(plan))
+        print_line("standbys", f"{train.standbys} for each shard")
+    print_line("store", facts.describe_store(plan))
+    print_line("admin", facts.describe_service(plan.admin))
+    print_line("status page", facts.describe_service(plan.status_page))
+    print_line("cluster", facts.describe_cluster(plan))
 
 
-def _show_data(screen: Console, found: DataFacts) -> None:
+def _print_data_summary(screen: Console, found: DataFacts) -> None:
     from trilith.base import formatting
 
-    def line(text: str) -> None:
+    def print_line(text: str) -> None:
         screen.print(text, soft_wrap=True)
 
     of_them = (
@@ -216,13 +216,13 @@ def _show_data(screen: Console, found: DataFacts) -> None:
     is_all = found.total == found.records
     total = "" if found.total is None or is_all else f" of {found.total:,}"
     how = ", all read" if is_all else " read, sampled across the data"
-    line(
-        f"data  {formatting.count(found.partitions, 'partition')}{of_them}; {found.records:,}{total} records"
+    print_line(
+        f"data  {formatting.format_count(found.partitions, 'partition')}{of_them}; {found.records:,}{total} records"
         f"{how}"
     )
     if found.first_us is not None:
-        line(
-            f"  from {formatting.instant(found.first_us or 1)} to {formatting.instant(found.last_us)} UTC"
+        print_line(
+            f"  from {formatting.format_timestamp(found.first_us or 1)} to {formatting.format_timestamp(found.last_us)} UTC"
         )
     if found.examples:
         several = "" if found.examples == found.usable else f" {found.examples:,} examples,"
@@ -230,27 +230,27 @@ def _show_data(screen: Console, found: DataFacts) -> None:
         if found.positives is not None:
             reported = f":{several} {found.positives / found.examples:.1%} positive"
         elif found.mean_label is not None:
-            reported = f":{several} mean label {formatting.amount(found.mean_label)}"
-        line(f"  {found.usable:,} records are usable{reported}")
+            reported = f":{several} mean label {formatting.format_amount(found.mean_label)}"
+        print_line(f"  {found.usable:,} records are usable{reported}")
     else:
-        line("  no record is usable")
+        print_line("  no record is usable")
     if found.retimed:
-        line(
-            f"  {formatting.count(found.retimed, 'event time')} far ahead of neighboring records: the "
+        print_line(
+            f"  {formatting.format_count(found.retimed, 'event time')} far ahead of neighboring records: the "
             "previous record's time is used instead. If the files are unsorted, set source.order_by"
         )
     for note in found.notes:
-        line(f"  {note}")
-    _show_columns(screen, found.columns)
+        print_line(f"  {note}")
+    _print_columns(screen, found.columns)
     for reason in found.reasons[:_REASONS_SHOWN]:
         mostly = "" if reason.value is None else f", mostly {reason.value!r}"
-        line(f"  quarantined: {reason.records:,} × {reason.reason}{mostly}")
+        print_line(f"  quarantined: {reason.records:,} × {reason.reason}{mostly}")
     rest = sum(reason.records for reason in found.reasons[_REASONS_SHOWN:])
     if rest:
-        line(f"  quarantined: {rest:,} for other reasons")
+        print_line(f"  quarantined: {rest:,} for other reasons")
 
 
-def _show_columns(screen: Console, columns: Sequence[ColumnFacts]) -> None:
+def _print_columns(screen: Console, columns: Sequence[ColumnFacts]) -> None:
     from rich.box import SIMPLE_HEAD
     from rich.table import Table
 
@@ -269,7 +269,7 @@ def _show_columns(screen: Console, columns: Sequence[ColumnFacts]) -> None:
         screen.print(table)
 
 
-def _as_object(fitted: FittedPlan[JobConfig], found: DataFacts | None) -> dict[str, Any]:
+def _validation_to_json(fitted: FittedPlan[JobConfig], found: DataFacts | None) -> dict[str, Any]:
     from dataclasses import asdict, replace
 
     from trilith.job import facts
@@ -283,7 +283,7 @@ def _as_object(fitted: FittedPlan[JobConfig], found: DataFacts | None) -> dict[s
         "tables": [asdict(table) for table in facts.table_facts(plan)],
         "names": [feature.name for feature in plan.examples.named],
         "dense": [asdict(variable) for variable in facts.dense_facts(plan)],
-        "store": facts.store_facts(plan),
+        "store": facts.describe_store(plan),
         "changes": list(fitted.changes),
         "warnings": list(plan.warnings),
         "data": None if found is None else asdict(replace(found, rejection=None)),

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from trilith.base.jit.compilation import on_first_compile
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.options import JobFile, Quiet
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def join(
     from trilith.job.opening.join import open_join
 
     with (
-        exit_codes(str(job_file)),
+        exit_on_error(str(job_file)),
         on_first_compile(lambda line: None if quiet else typer.echo(line, err=True)),
         StopOnSignal() as signals,
         open_join(load_job(job_file), int(number) - 1, int(parts), follow=not to_end) as plan,
@@ -65,23 +65,23 @@ def join(
         clock = SystemClock()
         reported_s = clock.monotonic_s()
 
-        def tell() -> None:
+        def report_progress() -> None:
             nonlocal reported_s
             if not quiet and clock.monotonic_s() >= reported_s + _REPORT_EVERY_S:
                 reported_s = clock.monotonic_s()
-                typer.echo(_progress(process), err=True)
+                typer.echo(_format_progress(process), err=True)
 
-        process.run(signals.stop, tell)
+        process.run(signals.stop, report_progress)
         if not quiet:
-            typer.echo(f"{job_file}: stopped; {_progress(process)}", err=True)
+            typer.echo(f"{job_file}: stopped; {_format_progress(process)}", err=True)
 
 
-def _progress(process: JoinerProcess) -> str:
+def _format_progress(process: JoinerProcess) -> str:
     counts = process.counts
     reported = {
         "impressions": counts.impressions,
         "examples": counts.examples,
-        "waiting": process.waiting,
+        "waiting": process.waiting_count,
         "corrections": counts.corrections,
         "duplicates": counts.duplicates,
         "from unused responses": counts.discarded,

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from trilith.cli.admin.options import seconds_of
-from trilith.cli.exit_codes import Exit, exit_codes
+from trilith.cli.admin.options import parse_seconds
+from trilith.cli.exit_codes import Exit, exit_on_error
 from trilith.cli.output_files import check_not_input
-from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
+from trilith.cli.terminal.access_options import AccessOptions, with_access_options  # typer reads it
 from trilith.ingest.errors import SourceSpecError
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ _MOST_REQUESTS, _MOST_BYTES = 1_000, 256 << 20
 _FIRST_S = 30.0
 
 
-@with_access("predict")
+@with_access_options("predict")
 def load(
     target: Annotated[list[str], typer.Argument(metavar="HOST:PORT...", help="Servers to test.")],
     rate: Annotated[
@@ -87,7 +87,7 @@ def load(
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
     *,
-    access: Access,
+    access: AccessOptions,
 ) -> None:
     """Load-test prediction servers at a given request rate, and report latency.
 
@@ -105,19 +105,19 @@ def load(
       trilith load 127.0.0.1:8500 --requests events/impressions --rate 50
       trilith load 127.0.0.1:8500 --ramp 99 --deadline 50ms
     """
-    with exit_codes("load", as_json=as_json):
-        from trilith.cli.load_outcome import print_load, write_report
+    with exit_on_error("load", as_json=as_json):
+        from trilith.cli.load_outcome import print_load_results, write_report
         from trilith.cli.signals import StopOnSignal
         from trilith.serving.client import PredictClient
         from trilith.serving.client.predict_client import RetrySettings
         from trilith.tools.load.open_loop import LoadSettings
-        from trilith.tools.load.ramp import best
+        from trilith.tools.load.ramp import best_passing_step
         from trilith.tools.load.synthetic import SyntheticRequests
 
         if report is not None and report.exists():
             check_not_input(report, Path(), requests)
         settings = LoadSettings(
-            rate, seconds_of(duration), seconds_of(deadline), callers, arrivals, seed
+            rate, parse_seconds(duration), parse_seconds(deadline), callers, arrivals, seed
         )
         retries = None if retry else RetrySettings(rounds=1)
         with (
@@ -128,13 +128,13 @@ def load(
             made = _build_requests(
                 client, requests, SyntheticRequests(candidates, shared, ids), most, seed
             )
-            steps = _measure(client, made, settings, ramp, signals)
+            steps = _run_load_tests(client, made, settings, ramp, signals)
         if not steps:
             raise typer.Exit(signals.exit_code)
-        chosen = best(steps) or steps[-1]
+        chosen = best_passing_step(steps) or steps[-1]
         if report is not None:
             write_report(report, chosen, target)
-        print_load(steps, chosen, ramp, as_json=as_json)
+        print_load_results(steps, chosen, ramp, as_json=as_json)
     if signals.exit_code or not chosen.holds:
         raise typer.Exit(signals.exit_code or Exit.FAILED)
 
@@ -145,15 +145,15 @@ def _build_requests(
     """Build the load test's requests, at most `most` if synthetic, and send the first as a check."""
     import numpy as np
 
-    from trilith.cli.terminal.console import console
+    from trilith.cli.terminal.console import make_console
     from trilith.tools.load.request_log import read_requests
 
-    with console(stderr=True).status("building requests", spinner="line"):
+    with make_console(stderr=True).status("building requests", spinner="line"):
         features = client.get_model(timeout_s=_FIRST_S).features
         made: list[pb.PredictRequest] = []
         size = 0
         for request in (
-            synthetic.requests(features, np.random.default_rng(seed))
+            synthetic.generate(features, np.random.default_rng(seed))
             if log is None
             else read_requests(log, features, synthetic.candidates)
         ):
@@ -167,7 +167,7 @@ def _build_requests(
     return made
 
 
-def _measure(
+def _run_load_tests(
     client: PredictClient,
     made: list[pb.PredictRequest],
     settings: LoadSettings,
@@ -176,25 +176,27 @@ def _measure(
 ) -> list[RampStep]:
     """Run one load test, or several at increasing rates. An interrupted rate is left out of the results."""
     from trilith.base.clock import SystemClock
-    from trilith.cli.load_outcome import progress_of
-    from trilith.cli.terminal.console import console
-    from trilith.tools.load.open_loop import load_servers
-    from trilith.tools.load.ramp import ramp, step_of
+    from trilith.cli.load_outcome import format_progress
+    from trilith.cli.terminal.console import make_console
+    from trilith.tools.load.open_loop import run_load_test
+    from trilith.tools.load.ramp import build_ramp_step, find_max_rate
 
     clock = SystemClock()
-    with console(stderr=True).status("", spinner="line") as line:
+    with make_console(stderr=True).status("", spinner="line") as line:
 
-        def measure(rate_per_s: float) -> Recording:
+        def measure_at_rate(rate_per_s: float) -> Recording:
             of = replace(settings, rate_per_s=rate_per_s)
-            return load_servers(
+            return run_load_test(
                 client,
                 made,
                 of,
                 clock=clock,
                 stop=signals.stop,
-                on_progress=lambda now_s, recording: line.update(progress_of(of, now_s, recording)),
+                on_progress=lambda now_s, recording: line.update(
+                    format_progress(of, now_s, recording)
+                ),
             )
 
         if wanted is None:
-            return [step_of(settings.rate_per_s, measure(settings.rate_per_s), 1.0)]
-        return ramp(measure, settings.rate_per_s, wanted / 100, signals.stop)
+            return [build_ramp_step(settings.rate_per_s, measure_at_rate(settings.rate_per_s), 1.0)]
+        return find_max_rate(measure_at_rate, settings.rate_per_s, wanted / 100, signals.stop)

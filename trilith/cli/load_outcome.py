@@ -11,9 +11,9 @@ from rich.table import Table
 
 from trilith.base import formatting
 from trilith.cli.output_files import write_output
-from trilith.cli.terminal.console import console
+from trilith.cli.terminal.console import make_console
 from trilith.tools.load.open_loop import OK
-from trilith.tools.load.page import load_page, milliseconds
+from trilith.tools.load.page import format_milliseconds, load_page
 from trilith.tools.report.page import render_page
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _RECENT_S = 2.0
 
 
-def progress_of(settings: LoadSettings, now_s: float, recording: Recording) -> str:
+def format_progress(settings: LoadSettings, now_s: float, recording: Recording) -> str:
     """Return a progress line for the completed requests of the last two seconds."""
     begin, end = np.searchsorted(recording.due_s, [now_s - _RECENT_S, now_s]).tolist()
     statuses = np.array(recording.statuses[begin:end])
@@ -36,17 +36,17 @@ def progress_of(settings: LoadSettings, now_s: float, recording: Recording) -> s
     p99 = float(np.percentile(took_ms, 99)) if len(took_ms) else None
     failed = int(((statuses != OK) & (statuses != "")).sum())
     return (
-        f"{settings.rate_per_s:,.4g}/s for {formatting.span(settings.duration_s)}, {formatting.span(max(now_s, 0.0))} so far: "
-        f"p99 {milliseconds(p99)}, {failed:,} failed"
+        f"{settings.rate_per_s:,.4g}/s for {formatting.format_elapsed(settings.duration_s)}, {formatting.format_elapsed(max(now_s, 0.0))} so far: "
+        f"p99 {format_milliseconds(p99)}, {failed:,} failed"
     )
 
 
 def write_report(file: Path, step: RampStep, target: Sequence[str]) -> None:
-    title = f"{formatting.count(step.load.requests, 'request')} to {', '.join(target)}"
+    title = f"{formatting.format_count(step.load.requests, 'request')} to {', '.join(target)}"
     write_output(file, render_page(load_page(step.recording, step.load, title)))
 
 
-def print_load(
+def print_load_results(
     steps: Sequence[RampStep], chosen: RampStep, ramp: float | None, *, as_json: bool
 ) -> None:
     """Print the results of a load test. For a ramp, also print every step and the highest passing rate."""
@@ -60,12 +60,12 @@ def print_load(
             ]
         typer.echo(json.dumps(found, indent=2))
         return
-    screen = console()
+    screen = make_console()
     if ramp is not None:
         screen.print(_ramp_table(steps))
         highest = f"{chosen.rate_per_s:,.4g}/s" if chosen.holds else "no rate that was tried"
         screen.print(f"highest rate at which {ramp:g} % of requests meet the deadline: {highest}")
-    screen.print(_table(chosen.load))
+    screen.print(_results_table(chosen.load))
     for status, fault in chosen.load.faults.items():
         screen.print(f"{status}: {fault}", style="dim")
     warning = next(
@@ -80,30 +80,30 @@ def _ramp_table(steps: Sequence[RampStep]) -> Table:
     for column in table.columns[:4]:
         column.justify = "right"
     for step in sorted(steps, key=lambda step: step.rate_per_s):
-        share = step.load.responded / max(step.load.requests, 1)
-        p50, p99 = (milliseconds(step.load.latency_ms.get(name)) for name in ("p50", "p99"))
+        share = step.load.success_count / max(step.load.requests, 1)
+        p50, p99 = (format_milliseconds(step.load.latency_ms.get(name)) for name in ("p50", "p99"))
         table.add_row(
             f"{step.rate_per_s:,.4g}", f"{share:.2%}", p50, p99, "holds" if step.holds else ""
         )
     return table
 
 
-def _table(load: LoadSummary) -> Table:
+def _results_table(load: LoadSummary) -> Table:
     table = Table(show_header=False)
     table.add_column(style="dim")
     table.add_column(justify="right")
     table.add_row("requests", f"{load.requests:,}")
-    table.add_row("asked", formatting.rate(load.asked_per_s))
-    table.add_row("answered", formatting.rate(load.answered_per_s))
+    table.add_row("asked", formatting.format_rate(load.asked_per_s))
+    table.add_row("answered", formatting.format_rate(load.answered_per_s))
     for name, value in load.latency_ms.items():
-        table.add_row(f"latency {name.replace('_', '.')}", milliseconds(value))
+        table.add_row(f"latency {name.replace('_', '.')}", format_milliseconds(value))
     table.add_row("failed", f"{sum(load.failed.values()):,}")
     for status, number in load.failed.items():
         table.add_row(f"  {status}", f"{number:,}")
     if load.epochs is not None:
-        table.add_row("age of the weights p50", formatting.span(load.staleness_s["p50"]))
-        table.add_row("  max", formatting.span(load.staleness_s["max"]))
-        table.add_row("newest trained event", formatting.instant(load.newest_event_ts_us))
+        table.add_row("age of the weights p50", formatting.format_elapsed(load.staleness_s["p50"]))
+        table.add_row("  max", formatting.format_elapsed(load.staleness_s["max"]))
+        table.add_row("newest trained event", formatting.format_timestamp(load.newest_event_ts_us))
         table.add_row("model", ", ".join(load.models))
         table.add_row("epochs", "{:,} to {:,}".format(*load.epochs))
         table.add_row("unknown IDs per response", f"{load.unknown_ids:,.0f}")

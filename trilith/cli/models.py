@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from trilith.cli.admin.long_operations import operate
-from trilith.cli.admin.options import on_target, seconds_of
-from trilith.cli.admin.progress import progress
+from trilith.cli.admin.long_operations import run_operation
+from trilith.cli.admin.options import on_target, parse_seconds
+from trilith.cli.admin.progress import show_progress
 from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import exit_on_error
 from trilith.cluster.admin import operation_names
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ Examples:
 models_app = typer.Typer(help=_HELP, no_args_is_help=True)
 
 
-_on_job = partial(on_target, codes=partial(exit_codes, "models"))
+_on_job = partial(on_target, codes=partial(exit_on_error, "models"))
 
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="A name from trilith models list.")]
@@ -58,10 +58,10 @@ def list_(session: Session) -> None:
       trilith models list -t runs/clicks/store
       trilith models list --json | jq '.[0].name'
     """
-    job = session.job()
-    with progress("reading the metrics of all models"):
+    job = session.job_client()
+    with show_progress("reading the metrics of all models"):
         found = job.models()
-    session.show(found, lambda: _table(found))
+    session.show(found, lambda: _models_table(found))
 
 
 @models_app.command()
@@ -95,13 +95,13 @@ def add(
       trilith models add candidate.yaml -t runs/clicks/store
       trilith models add candidate.yaml --share 5% --store s3://models/candidate
     """
-    from trilith.base.local_path import local_path
+    from trilith.base.local_path import resolve_local_path
     from trilith.job import load_job
     from trilith.ps.store.serving_record import ModelSource
 
     job = load_job(job_file)
     if store and "://" not in store:
-        store = str(local_path(store).absolute())
+        store = str(resolve_local_path(store).absolute())
     source = ModelSource(
         name=job.name,
         text=job_file.read_text(encoding="utf-8"),
@@ -109,7 +109,7 @@ def add(
         folder=str(job.document.folder.absolute()),
         store=store,
     )
-    running, wanted = session.job(), _share_of(share)
+    running, wanted = session.job_client(), _parse_share(share)
     change = partial(running.add_model, source, wanted, new_columns=new_columns)
     _change_models(
         session, operation_names.add_model(source.file, wanted), f"adding {job.name}", change
@@ -130,7 +130,7 @@ def share_(
       trilith models share candidate 20%
       trilith models share candidate 0%
     """
-    job, wanted = session.job(), _share_of(share)
+    job, wanted = session.job_client(), _parse_share(share)
     change = partial(job.share_model, name, wanted)
     _change_models(
         session, operation_names.share_model(name, wanted), f"changing the share of {name}", change
@@ -147,7 +147,7 @@ def remove(session: Session, name: Name) -> None:
       trilith models remove candidate
       trilith models remove candidate -t 127.0.0.1:8600
     """
-    change = partial(session.job().remove_model, name)
+    change = partial(session.job_client().remove_model, name)
     _change_models(session, operation_names.remove_model(name), f"removing {name}", change)
 
 
@@ -176,7 +176,7 @@ def promote(
       trilith promote candidate -t runs/clicks/store
       trilith promote clicks          go back
     """
-    job, max_behind_s = session.job(), seconds_of(max_behind)
+    job, max_behind_s = session.job_client(), parse_seconds(max_behind)
     change = partial(job.promote, name, max_behind_s=max_behind_s)
     _change_models(session, operation_names.promote(name), f"switching to {name}", change)
 
@@ -184,21 +184,21 @@ def promote(
 def _change_models(
     session: Session, name: str, what: str, change: Callable[[], list[ServedModel]]
 ) -> None:
-    """Run an operation as operate() does, and show the models that are served afterward."""
-    found = operate(session.job(), name, what, change)
-    session.show(found, lambda: _table(found))
+    """Run an operation as run_operation() does, and show the models that are served afterward."""
+    found = run_operation(session.job_client(), name, what, change)
+    session.show(found, lambda: _models_table(found))
 
 
-def _share_of(text: str) -> float:
+def _parse_share(text: str) -> float:
     try:
         return float(text[:-1]) / 100 if text.endswith("%") else float(text)
     except ValueError:
         raise typer.BadParameter(f"invalid share {text!r}; write it like 5% or 0.05") from None
 
 
-def _table(models: Sequence[ServedModel]) -> Table:
+def _models_table(models: Sequence[ServedModel]) -> Table:
     from trilith.base import formatting
-    from trilith.cli.admin.screen import share_text, table_of, trainer_text
+    from trilith.cli.admin.screen import describe_trainer, format_percentage, make_table
 
     columns = ["share", "ready", "behind", "answers"]
     has_scores = any(model.score is not None for model in models)
@@ -208,29 +208,29 @@ def _table(models: Sequence[ServedModel]) -> Table:
     # Show the trainer column only if there are challengers.
     has_others = len(models) > 1
     ends = (*(["fault"] if has_faults else []), *(["trained by"] if has_others else []))
-    table = table_of("model", "label", *columns, *ends, text=("model", "label", *ends))
+    table = make_table("model", "label", *columns, *ends, text=("model", "label", *ends))
     for model in models:
         behind = None if model.behind_s is None else max(model.behind_s, 0.0)
         row = [
             model.name,
             model.label,
-            share_text(model.share),
+            format_percentage(model.share),
             f"{model.ready} of {model.replicas}",
-            formatting.seconds(behind),
+            formatting.format_seconds(behind),
             f"{model.answers:,}",
         ]
         if has_scores:
-            row += _score_of(model)
+            row += _score_cells(model)
         table.add_row(
             *row,
             *([model.fault or ""] if has_faults else []),
-            *([trainer_text(model.trainer)] if has_others else []),
+            *([describe_trainer(model.trainer)] if has_others else []),
         )
     return table
 
 
-def _score_of(model: ServedModel) -> list[str]:
-    from trilith.base.formatting import UNKNOWN, metric
+def _score_cells(model: ServedModel) -> list[str]:
+    from trilith.base.formatting import UNKNOWN, format_metric
 
     score = model.score
     if score is None:
@@ -239,4 +239,9 @@ def _score_of(model: ServedModel) -> list[str]:
     if model.label != "live" and score.difference is not None:
         margin = "" if score.margin is None else f" ± {score.margin:.4f}"
         difference = f"{score.difference:+.4f}{margin}"
-    return [metric(score.log_loss), difference, metric(score.auc), metric(score.calibration)]
+    return [
+        format_metric(score.log_loss),
+        difference,
+        format_metric(score.auc),
+        format_metric(score.calibration),
+    ]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from trilith.base.units import Routine
+from trilith.base.units import RoutineMessage
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -73,7 +73,7 @@ class ClusterOptions(NamedTuple):
     show_logs: bool = False
 
 
-def reject_numbers(**numbers: object) -> None:
+def reject_cluster_options(**numbers: object) -> None:
     given = [f"--{name.replace('_', '-')}" for name, value in numbers.items() if value]
     if given:
         raise typer.BadParameter(
@@ -92,26 +92,30 @@ def train_on_cluster(
 ) -> int:
     """Train on a cluster until the stream ends or a signal arrives, and return the exit code."""
     from trilith.cli.outcome import show_outcome
-    from trilith.tools.report.outcome import outcome as found_of
+    from trilith.tools.report.outcome import run_results as found_of
     from trilith.worker.metrics.heads import new_metrics
 
     plan = job.config()
-    with _running(job, options) as (run, reporter, signals):
+    with _open_cluster_run(job, options) as (run, reporter, signals):
 
-        def tell(progress: RunProgress) -> None:
-            reporter.progress(progress)
+        def report_progress(progress: RunProgress) -> None:
+            reporter.show_progress(progress)
             report.record(progress)
 
-        poll = run.follow(signals.stop, tell)
+        poll = run.monitor(signals.stop, report_progress)
         if _detach_on_hangup(run, signals, plan):
             return signals.exit_code
         if not run.has_begun:
-            reporter.notify(Routine(f"stopped by {signals.cause}, before training started"))
+            reporter.notify(
+                RoutineMessage(f"stopped by {signals.signal_name}, before training started")
+            )
             return signals.exit_code
         failure = None if poll is None else poll.failure
         if signals.stop.is_set():
             reporter.notify(
-                Routine(f"stopped by {signals.cause}: finishing the batches in flight, and saving")
+                RoutineMessage(
+                    f"stopped by {signals.signal_name}: finishing the batches in flight, and saving"
+                )
             )
         outcome = run.finish(digest=digest)
     metrics = new_metrics(plan.train.metrics)
@@ -119,7 +123,7 @@ def train_on_cluster(
     found = found_of(plan.name, outcome.progress, metrics, outcome.digest)
     show_outcome(found, json_file)
     report.write(plan, outcome.progress, metrics, found)
-    _raise(failure, outcome)
+    _raise_if_failed(failure, outcome)
     return signals.exit_code
 
 
@@ -130,26 +134,28 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
     plan = job.config()
     with (
         _ignoring_sighup(),
-        _running(job, options, serves=True, replace=replace) as (run, reporter, signals),
+        _open_cluster_run(job, options, serves=True, replace=replace) as (run, reporter, signals),
     ):
         _warn_if_loopback(plan, reporter)
         try:
-            poll = run.follow(signals.stop, reporter.progress, hold=True)
+            poll = run.monitor(signals.stop, reporter.show_progress, hold=True)
             if _detach_on_hangup(run, signals, plan):
                 return
             if not run.has_begun:
-                reporter.notify(Routine(f"stopped by {signals.cause}, before training started"))
+                reporter.notify(
+                    RoutineMessage(f"stopped by {signals.signal_name}, before training started")
+                )
                 return
             if poll is None or poll.result is None or not poll.result.is_handed_over:
-                cause = f" by {signals.cause}" if signals.cause else ""
+                cause = f" by {signals.signal_name}" if signals.signal_name else ""
                 reporter.notify(
-                    Routine(f"stopped{cause}: finishing requests in flight, and saving")
+                    RoutineMessage(f"stopped{cause}: finishing requests in flight, and saving")
                 )
             outcome = run.finish()
         except ReplacedError as error:
             reporter.notify(str(error))
             return
-    _raise(None if poll is None else poll.failure, outcome)
+    _raise_if_failed(None if poll is None else poll.failure, outcome)
 
 
 def _detach_on_hangup(run: ClusterRun, signals: StopOnSignal, plan: JobConfig) -> bool:
@@ -173,23 +179,23 @@ def _ignoring_sighup() -> Iterator[None]:
 
 
 @contextmanager
-def _running(
+def _open_cluster_run(
     job: JobText, options: ClusterOptions, *, serves: bool = False, replace: bool = False
 ) -> Iterator[tuple[ClusterRun, Reporter, StopOnSignal]]:
     """Run the job on its cluster, and yield the run, its reporter and the signal handler."""
-    from trilith.cli.reporter import reporting
+    from trilith.cli.reporter import open_reporter
     from trilith.cli.signals import StopOnSignal
-    from trilith.cluster.fleet.ray.launch import running
+    from trilith.cluster.fleet.ray.launch import launch_job
     from trilith.ps.store.resume import ResumeSpec
 
     with (
-        reporting(job.name, plain=options.plain, quiet=options.quiet) as reporter,
-        running(
+        open_reporter(job.name, plain=options.plain, quiet=options.quiet) as reporter,
+        launch_job(
             job,
             options.address,
             wanted=ResumeSpec(options.from_epoch, tuple(options.reset or ())),
             notify=reporter.notify,
-            step=reporter.step,
+            step=reporter.show_step,
             show_logs=options.show_logs,
             replace=replace,
         ) as run,
@@ -204,14 +210,14 @@ def _warn_if_loopback(plan: JobConfig, reporter: Reporter) -> None:
 
     if plan.serve.replicas and is_loopback(plan.serve.host):
         reporter.notify(
-            Routine(
+            RoutineMessage(
                 "replicas listen on 127.0.0.1, so other machines cannot reach them; to allow that, set "
                 "serve.listen: 0.0.0.0:8500 and serve.tokens"
             )
         )
 
 
-def _raise(failure: Exception | None, outcome: JobResult) -> None:
+def _raise_if_failed(failure: Exception | None, outcome: JobResult) -> None:
     from trilith.cluster.errors import UnsavedError
 
     if failure is not None:

@@ -11,10 +11,10 @@ from rich.text import Text
 from trilith.base import formatting
 from trilith.base.metrics import declared_metrics
 from trilith.cli.output_files import write_output
-from trilith.cli.terminal.console import console
-from trilith.job.model_recipe import recipe_text
+from trilith.cli.terminal.console import make_console
+from trilith.job.model_recipe import format_recipe
 from trilith.worker.counters import TrainingCounters
-from trilith.worker.metrics.loop_figures import loop_figures, source_rows
+from trilith.worker.metrics.loop_figures import loop_metrics, source_rows
 from trilith.worker.metrics.verdict import (
     HEADINGS,
     label_row,
@@ -40,7 +40,7 @@ _NUMBER_METRICS = (
 
 def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
     """Print a run's results, and write them to `json_file` if given. Raises RunError."""
-    screen = console()
+    screen = make_console()
     show_recipe(screen, found["recipe"])
     for table in (outcome_table(found), *group_tables(found)):
         screen.print(table)
@@ -58,42 +58,42 @@ def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
 
 
 def show_recipe(screen: Console, facts: dict[str, Any]) -> None:
-    screen.print(Text.assemble(("recipe\n", "bold"), recipe_text(facts)), soft_wrap=True)
+    screen.print(Text.assemble(("recipe\n", "bold"), format_recipe(facts)), soft_wrap=True)
 
 
 def outcome_table(found: dict[str, Any]) -> Table:
     table = Table(title=str(found["job"]), title_justify="left", show_header=False)
     table.add_column(style="dim")
     table.add_column(justify="right")
-    for name, value, note in loop_figures(found):
+    for name, value, note in loop_metrics(found):
         table.add_row(name, f"{value} {note}")
     for name, impressions, clicks, _ in source_rows(found):
         table.add_row(f"clicks from {name}", f"{clicks} of {impressions} impressions")
     table.add_row("examples", f"{found['examples']:,}")
     if found["examples_before"]:
         table.add_row("  from earlier runs", f"{found['examples_before']:,}")
-    table.add_row("time", formatting.span(found["elapsed_s"]))
+    table.add_row("time", formatting.format_elapsed(found["elapsed_s"]))
     table.add_row("examples/s", f"{found['examples_per_s']:,.0f}")
     if "rmse" in found:
         for name, key in _NUMBER_METRICS:
-            table.add_row(name, formatting.amount(found[key]))
+            table.add_row(name, formatting.format_amount(found[key]))
     elif "auc" in found:
-        table.add_row("progressive AUC", formatting.metric(found["auc"]))
-        _add_plain(table, found, "auc")
-        table.add_row("progressive log loss", formatting.metric(found["log_loss"]))
-        table.add_row("  base-rate baseline", formatting.metric(found["base_rate_log_loss"]))
-        table.add_row("normalized entropy", formatting.metric(found["normalized_entropy"]))
-        table.add_row("calibration", formatting.metric(found["calibration"]))
+        table.add_row("progressive AUC", formatting.format_metric(found["auc"]))
+        _add_baseline_row(table, found, "auc")
+        table.add_row("progressive log loss", formatting.format_metric(found["log_loss"]))
+        table.add_row("  base-rate baseline", formatting.format_metric(found["base_rate_log_loss"]))
+        table.add_row("normalized entropy", formatting.format_metric(found["normalized_entropy"]))
+        table.add_row("calibration", formatting.format_metric(found["calibration"]))
     if "impressions" in found:
         table.add_row("impressions", f"{found['impressions']:,}")
         table.add_row("  with a click", f"{found['impressions_clicked']:,}")
         table.add_row("  with mixed labels", f"{found['impressions_mixed']:,}")
         for name, value in found.items():
             if name in ("gauc", "mrr") or name.startswith("ndcg@"):
-                table.add_row(name.upper(), formatting.metric(value))
-                _add_plain(table, found, name)
+                table.add_row(name.upper(), formatting.format_metric(value))
+                _add_baseline_row(table, found, name)
     if "top_k" in found:
-        _add_retrieval(table, found)
+        _add_retrieval_rows(table, found)
     table.add_row("rows", f"{found['rows']:,}")
     table.add_row("rows admitted", f"{found['rows_admitted']:,}")
     table.add_row("rows expired", f"{found['rows_expired']:,}")
@@ -104,7 +104,7 @@ def outcome_table(found: dict[str, Any]) -> Table:
     if len(reasons) > _REASONS_SHOWN:
         rest = sum(count for _, count in reasons[_REASONS_SHOWN:])
         table.add_row(f"  {len(reasons) - _REASONS_SHOWN} other reasons", f"{rest:,}")
-    for cells in WorkerSkew(*(found[name] for name in WorkerSkew._fields)).shown():
+    for cells in WorkerSkew(*(found[name] for name in WorkerSkew._fields)).display_rows():
         table.add_row(*cells)
     for name, spec in declared_metrics(TrainingCounters).items():
         if found[name]:
@@ -116,20 +116,23 @@ def outcome_table(found: dict[str, Any]) -> Table:
     return table
 
 
-def _add_retrieval(table: Table, found: dict[str, Any]) -> None:
+def _add_retrieval_rows(table: Table, found: dict[str, Any]) -> None:
     k = found["top_k"]
     for title, name in (("HR", "hr"), ("NDCG", "retrieval_ndcg"), ("coverage", "coverage")):
-        value, margin = formatting.metric(found[f"{name}@{k}"]), found.get(f"{name}@{k}_margin")
-        value += "" if margin is None else f" ± {formatting.metric(margin)}"
+        value, margin = (
+            formatting.format_metric(found[f"{name}@{k}"]),
+            found.get(f"{name}@{k}_margin"),
+        )
+        value += "" if margin is None else f" ± {formatting.format_metric(margin)}"
         table.add_row(f"{title}@{k} over all items", value)
-        table.add_row("  recently popular", formatting.metric(found[f"{name}@{k}_popular"]))
+        table.add_row("  recently popular", formatting.format_metric(found[f"{name}@{k}_popular"]))
     table.add_row("events sampled for these", f"{found['retrieval_requests']:,}")
 
 
-def _add_plain(table: Table, found: dict[str, Any], name: str) -> None:
+def _add_baseline_row(table: Table, found: dict[str, Any], name: str) -> None:
     value = found.get(f"{name}_by_recent_clicks")
     if value is not None:
-        table.add_row(f"  by {found['recent_clicks']}", formatting.metric(value))
+        table.add_row(f"  by {found['recent_clicks']}", formatting.format_metric(value))
 
 
 def group_tables(found: dict[str, Any]) -> list[Table]:
@@ -153,16 +156,16 @@ def group_tables(found: dict[str, Any]) -> list[Table]:
             table.add_column(heading.strip(), justify="right")
         for value, metrics in groups.items():
             if of_numbers:
-                own = (formatting.amount(metrics[key]) for _, key in _NUMBER_METRICS)
+                own = (formatting.format_amount(metrics[key]) for _, key in _NUMBER_METRICS)
                 table.add_row(value, f"{metrics['examples']:,}", *own)
                 continue
             table.add_row(
                 value,
                 f"{metrics['examples']:,}",
-                formatting.metric(metrics["click_rate"], 3),
-                formatting.metric(metrics["auc"]),
-                formatting.metric(metrics["log_loss"]),
-                formatting.metric(metrics["calibration"], 3),
+                formatting.format_metric(metrics["click_rate"], 3),
+                formatting.format_metric(metrics["auc"]),
+                formatting.format_metric(metrics["log_loss"]),
+                formatting.format_metric(metrics["calibration"], 3),
             )
         tables.append(table)
     return tables

@@ -6,20 +6,20 @@ from pathlib import Path
 import typer
 
 from trilith.cluster.errors import RunError
-from trilith.tools.replacing import replacing
+from trilith.tools.replacing import atomic_replace
 
 
 def write_output(file: Path, text: str) -> None:
     """Write a text file atomically, and create its folder. Raises RunError."""
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(file) as draft:
+        with atomic_replace(file) as draft:
             draft.write_text(text, encoding="utf-8")
     except OSError as error:
         raise RunError(f"{file} could not be written: {error.strerror}") from error
 
 
-def is_foreign(file: Path, signature: str) -> bool:
+def is_foreign_file(file: Path, signature: str) -> bool:
     """Return whether a file exists, and its start lacks the signature of a command's own output."""
     try:
         with file.open("rb") as opened:
@@ -40,16 +40,20 @@ def check_outputs(job_file: Path, *outputs: Path | None) -> None:
             raise typer.BadParameter(f"two outputs are named {file}; give each its own file")
         if file.is_file() and job_file.is_file():
             document = read_document(job_file, os.environ)
-            paths = (document.at((*at, "path")) for at in (("source",), ("stages", "history")))
+            paths = (
+                document.value_at((*at, "path")) for at in (("source",), ("stages", "history"))
+            )
             check_not_input(file, document.folder, str(job_file.absolute()), *paths)
 
 
 def check_not_input(file: Path, folder: Path, *inputs: str | None) -> None:
     """Raise BadParameter if a file is among the inputs: files, folders or patterns relative to `folder`."""
-    from trilith.ingest.sources.files import would_find
+    from trilith.ingest.sources.files import would_include
     from trilith.job.schema.document import url_or_path
 
     for given in filter(None, inputs):
         path = url_or_path(str(given), folder).removeprefix("file://")
-        if "://" not in path and would_find(os.path.realpath(path), Path(os.path.realpath(file))):
+        if "://" not in path and would_include(
+            os.path.realpath(path), Path(os.path.realpath(file))
+        ):
             raise typer.BadParameter(f"the output {file} is also an input; name a file elsewhere")

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.exit_codes import exit_codes
-from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
+from trilith.cli.exit_codes import exit_on_error
+from trilith.cli.terminal.access_options import AccessOptions, with_access_options  # typer reads it
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -27,7 +27,7 @@ Targets = Annotated[
 ]
 
 
-@with_access("predict")
+@with_access_options("predict")
 def predict(
     target: Targets,
     candidates: Annotated[
@@ -58,7 +58,7 @@ def predict(
     timeout: Annotated[float, typer.Option(min=0.001, help="Total timeout in seconds.")] = 5.0,
     as_json: Annotated[bool, typer.Option("--json", help="Print the response as JSON.")] = False,
     *,
-    access: Access,
+    access: AccessOptions,
 ) -> None:
     """Request a prediction for each candidate item from running servers.
 
@@ -71,51 +71,53 @@ def predict(
       trilith predict -t 127.0.0.1:8500 -x user_id=42,gender=F -c "movie_id=1,genres=Drama|War"
       trilith predict -t a:8500 -t b:8500 -x user_id=42 -c candidates.jsonl --places 3 --json
     """
-    with exit_codes("predict"):
-        from trilith.cli.terminal.console import console
+    with exit_on_error("predict"):
+        from trilith.cli.terminal.console import make_console
         from trilith.serving.client import PredictClient
 
         with PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client:
             columns = {column.name: column for column in client.get_model().features}
-            shared = merged(context or [], columns)
+            shared = parse_features(context or [], columns)
             requested = [
-                candidate for given in candidates for candidate in candidates_in(given, columns)
+                candidate for given in candidates for candidate in parse_candidates(given, columns)
             ]
             response = client.predict(shared, requested, places=places)
     if as_json:
-        typer.echo(json.dumps({"context": shared, **respond_json(requested, response)}, indent=2))
+        typer.echo(
+            json.dumps({"context": shared, **response_to_json(requested, response)}, indent=2)
+        )
         return
-    screen = console()
-    screen.print(respond_table(requested, response))
+    screen = make_console()
+    screen.print(response_table(requested, response))
     unknown = sum(response.unknown_fids.values())
     screen.print(f"{version_text(response)}, {unknown} unknown ID(s)", style="dim")
 
 
-def candidates_in(given: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
+def parse_candidates(given: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
     if given == "-":
-        return _objects(typer.get_binary_stream("stdin").read(), "standard input")
+        return _parse_json_objects(typer.get_binary_stream("stdin").read(), "standard input")
     file = Path(given)
     if file.is_file():
-        return _objects(file.read_bytes(), given)
+        return _parse_json_objects(file.read_bytes(), given)
     if "=" not in given:
         raise typer.BadParameter(
             f"{given!r} is neither a file nor name=value pairs; give one of them"
         )
-    return [merged([given], columns)]
+    return [parse_features([given], columns)]
 
 
-def _objects(data: bytes, where: str) -> list[dict[str, FeatureValue]]:
-    from trilith.ingest.sources.json_records import parsed_object
+def _parse_json_objects(data: bytes, where: str) -> list[dict[str, FeatureValue]]:
+    from trilith.ingest.sources.json_records import parse_object
     from trilith.ingest.sources.object_lines import ObjectLines
 
     found: list[dict[str, FeatureValue]] = []
     data = data.removeprefix(codecs.BOM_UTF8)
-    text = b"".join(ObjectLines(len(data)).lines(iter([data])))
+    text = b"".join(ObjectLines(len(data)).to_json_lines(iter([data])))
     what = "line" if text == data else "object"
     for number, line in enumerate(text.split(b"\n"), start=1):
         if not line.strip():
             continue
-        value = parsed_object(line)
+        value = parse_object(line)
         if isinstance(value, str):
             raise typer.BadParameter(f"{where}, {what} {number}: {value}")
         found.append(value)
@@ -124,7 +126,7 @@ def _objects(data: bytes, where: str) -> list[dict[str, FeatureValue]]:
     return found
 
 
-def merged(given: Sequence[str], columns: Mapping[str, Any]) -> dict[str, FeatureValue]:
+def parse_features(given: Sequence[str], columns: Mapping[str, Any]) -> dict[str, FeatureValue]:
     values: dict[str, FeatureValue] = {}
     for text in given:
         for pair in text.split(","):
@@ -139,7 +141,7 @@ def merged(given: Sequence[str], columns: Mapping[str, Any]) -> dict[str, Featur
     return values
 
 
-def respond_json(
+def response_to_json(
     requested: Sequence[Mapping[str, FeatureValue]], response: Prediction
 ) -> dict[str, Any]:
     found = {
@@ -158,7 +160,7 @@ def respond_json(
     return found
 
 
-def respond_table(requested: Sequence[Mapping[str, FeatureValue]], response: Prediction) -> Any:
+def response_table(requested: Sequence[Mapping[str, FeatureValue]], response: Prediction) -> Any:
     from rich.table import Table
 
     from trilith.base import formatting
@@ -171,22 +173,24 @@ def respond_table(requested: Sequence[Mapping[str, FeatureValue]], response: Pre
     }
     for name in answers:
         table.add_column(name, justify="right")
-    written = formatting.amount if several or response.of_numbers else formatting.metric
+    written = (
+        formatting.format_amount if several or response.of_numbers else formatting.format_metric
+    )
     scores = zip(*(column.tolist() for column in answers.values()), strict=True)
     rows = [
-        [*(shown(candidate.get(name)) for name in names), *map(written, own)]
+        [*(format_value(candidate.get(name)) for name in names), *map(written, own)]
         for candidate, own in zip(requested, scores, strict=True)
     ]
     if (slate := response.slate) is not None:
         table.add_column("propensity", justify="right")
         chosen = zip(slate.candidates.tolist(), slate.propensities.tolist(), strict=True)
-        rows = [[*rows[at], formatting.metric(propensity)] for at, propensity in chosen]
+        rows = [[*rows[at], formatting.format_metric(propensity)] for at, propensity in chosen]
     for row in rows:
         table.add_row(*row)
     return table
 
 
-def shown(value: FeatureValue) -> str:
+def format_value(value: FeatureValue) -> str:
     if value is None:
         return ""
     return "|".join(map(str, value)) if isinstance(value, list) else str(value)
@@ -205,12 +209,12 @@ def version_json(response: Prediction | ExplainedPrediction) -> dict[str, Any]:
 def version_text(response: Prediction | ExplainedPrediction) -> str:
     version = response.version
     epochs = ", ".join(str(shard.epoch) for shard in version.shards)
-    return f"{version.model}, epoch {epochs}, {freshness(version, response.staleness_s)}"
+    return f"{version.model}, epoch {epochs}, {describe_freshness(version, response.staleness_s)}"
 
 
-def freshness(version: ModelVersion, staleness_s: float) -> str:
+def describe_freshness(version: ModelVersion, staleness_s: float) -> str:
     """Describe the age of a model's weights and the newest event that it was trained on."""
     from trilith.base import formatting
 
-    newest = formatting.instant(version.newest_event_ts_us)
-    return f"weights {formatting.span(staleness_s)} old, events up to {newest}"
+    newest = formatting.format_timestamp(version.newest_event_ts_us)
+    return f"weights {formatting.format_elapsed(staleness_s)} old, events up to {newest}"

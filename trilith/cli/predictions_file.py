@@ -33,7 +33,7 @@ Predictions = Annotated[
 ]
 
 
-def check_predictions(file: Path | None, *, on_cluster: bool) -> None:
+def check_predictions_option(file: Path | None, *, on_cluster: bool) -> None:
     """Raise BadParameter if the option cannot be used, whatever the job is."""
     if file is None:
         return
@@ -59,11 +59,11 @@ class PredictionsFile:
         if file is None:
             return
         from trilith.job import load_job
-        from trilith.job.schema.compatibility import require
+        from trilith.job.schema.compatibility import require_compatible
         from trilith.tools.scoring.progressive import ProgressivePredictions
 
         job = load_job(job_file)
-        require(job.document, "--predictions")
+        require_compatible(job.document, "--predictions")
         _check_path(job, file)
         folder = self._cleanup.enter_context(TemporaryDirectory(prefix="trilith-"))
         self._collected = ProgressivePredictions(job, plan, Path(folder, "predictions"))
@@ -83,7 +83,7 @@ class PredictionsFile:
         if self._file is not None and progress.examples_before and self._file.exists():
             raise typer.BadParameter(
                 f"--predictions {self._file} exists, and this run resumes after "
-                f"{formatting.count(progress.examples_before, 'example')}, which it does not predict again; "
+                f"{formatting.format_count(progress.examples_before, 'example')}, which it does not predict again; "
                 "give another name, or delete the file"
             )
 
@@ -91,16 +91,16 @@ class PredictionsFile:
         """Write the file, print its path, and warn about examples that it lacks. Raises RunError."""
         if self._collected is None:
             return
-        from trilith.cli.terminal.console import console
+        from trilith.cli.terminal.console import make_console
 
-        with console(stderr=True).status(f"writing {self._file}", spinner="line"):
+        with make_console(stderr=True).status(f"writing {self._file}", spinner="line"):
             counts = self._collected.write(str(self._file))
         typer.echo(
-            f"predictions: {self._file} ({formatting.count(counts.predictions, 'prediction')} of "
-            f"{formatting.count(counts.records, 'record')})"
+            f"predictions: {self._file} ({formatting.format_count(counts.predictions, 'prediction')} of "
+            f"{formatting.format_count(counts.records, 'record')})"
         )
         if progress.examples_before:
-            earlier = formatting.count(progress.examples_before, "example")
+            earlier = formatting.format_count(progress.examples_before, "example")
             typer.echo(f"{self._file} lacks the {earlier} of earlier runs", err=True)
         if self._is_sampled:
             typer.echo(

@@ -8,9 +8,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.exit_codes import exit_codes
-from trilith.cli.predict import Targets, freshness, merged, respond_json, respond_table
-from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
+from trilith.cli.exit_codes import exit_on_error
+from trilith.cli.predict import (
+    Targets,
+    describe_freshness,
+    parse_features,
+    response_table,
+    response_to_json,
+)
+from trilith.cli.terminal.access_options import AccessOptions, with_access_options  # typer reads it
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,21 +27,21 @@ _FILTER = re.compile(r"\s*([^=!<>]+?)\s*(!=|<=|>=|=)\s*(.+)")
 _CAP = re.compile(r"\s*([^=]+?)\s*=\s*([1-9][0-9]{0,8})\s*")
 
 
-def _repeated(*flags: str, metavar: str, what: str) -> Any:
+def _repeatable(*flags: str, metavar: str, what: str) -> Any:
     return typer.Option(*flags, metavar=metavar, help=f"{what}. Repeatable.")
 
 
-@with_access("predict")
+@with_access_options("predict")
 def recommend(
     target: Targets,
     context: Annotated[
         list[str] | None,
-        _repeated("--context", "-x", metavar="K=V,K=V", what="The user's features"),
+        _repeatable("--context", "-x", metavar="K=V,K=V", what="The user's features"),
     ] = None,
     top: Annotated[int, typer.Option("--top", "-k", min=1, help="Number of items to return.")] = 10,
     session: Annotated[
         list[str] | None,
-        _repeated("--session", metavar="ITEM", what="An item of the current visit, oldest first"),
+        _repeatable("--session", metavar="ITEM", what="An item of the current visit, oldest first"),
     ] = None,
     guest: Annotated[
         str | None,
@@ -43,21 +49,25 @@ def recommend(
     ] = None,
     similar_to: Annotated[
         list[str] | None,
-        _repeated("--similar-to", metavar="ITEM", what="Return items similar to this item instead"),
+        _repeatable(
+            "--similar-to", metavar="ITEM", what="Return items similar to this item instead"
+        ),
     ] = None,
     where: Annotated[
         list[str] | None,
-        _repeated(
+        _repeatable(
             "--where", "-w", metavar="FILTER", what="Item filter: K=V|V, K!=V|V, K>=N or K<=N"
         ),
     ] = None,
     exclude: Annotated[
         list[str] | None,
-        _repeated("--exclude", metavar="ITEM", what="Exclude this item from the results"),
+        _repeatable("--exclude", metavar="ITEM", what="Exclude this item from the results"),
     ] = None,
     max_per: Annotated[
         list[str] | None,
-        _repeated("--max-per", metavar="K=N", what="At most N items per value of the attribute K"),
+        _repeatable(
+            "--max-per", metavar="K=N", what="At most N items per value of the attribute K"
+        ),
     ] = None,
     page: Annotated[
         str,
@@ -74,7 +84,7 @@ def recommend(
     timeout: Annotated[float, typer.Option(min=0.001, help="Total timeout in seconds.")] = 5.0,
     as_json: Annotated[bool, typer.Option("--json", help="Print the response as JSON.")] = False,
     *,
-    access: Access,
+    access: AccessOptions,
 ) -> None:
     """Request the top-k recommendations for a user, or similar items, from running servers.
 
@@ -92,11 +102,11 @@ def recommend(
       trilith recommend -t 127.0.0.1:8500 --similar-to lamp
     """
     from trilith.base import formatting
-    from trilith.cli.terminal.console import console
+    from trilith.cli.terminal.console import make_console
     from trilith.serving.client import PredictClient
     from trilith.serving.exploration.policies import Explore
 
-    filters, caps = _filters(where or []), _caps(max_per or [])
+    filters, caps = _parse_filters(where or []), _parse_caps(max_per or [])
     if similar_to and (session or guest):
         raise typer.BadParameter(
             "--similar-to does not depend on a user; remove --session and --guest"
@@ -104,10 +114,10 @@ def recommend(
     if similar_to and explore:
         raise typer.BadParameter("similar items are not explored; remove --explore")
     with (
-        exit_codes("recommend", as_json=as_json),
+        exit_on_error("recommend", as_json=as_json),
         PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client,
     ):
-        shared = merged(
+        shared = parse_features(
             context or [], {feature.name: feature for feature in client.get_model().features}
         )
         common: dict[str, Any] = {
@@ -135,23 +145,23 @@ def recommend(
             "reasons": response.reasons,
             "among": response.among,
             "next_page": response.next_page,
-            **respond_json([], response),
+            **response_to_json([], response),
         }
         del found["candidates"]
         typer.echo(json.dumps(found, indent=2))
         return
-    screen = console()
+    screen = make_console()
     rows = [{"item": item} for item in response.items]
     for row, reason in zip(rows, response.reasons, strict=False):  # an older server sends none
         row["reason"] = reason
-    screen.print(respond_table(rows, response) if rows else "no items match")
+    screen.print(response_table(rows, response) if rows else "no items match")
     screen.print(
-        f"of {formatting.count(response.among, 'item')}; {freshness(response.version, response.staleness_s)}",
+        f"of {formatting.format_count(response.among, 'item')}; {describe_freshness(response.version, response.staleness_s)}",
         style="dim",
     )
 
 
-def _caps(given: Sequence[str]) -> dict[str, int]:
+def _parse_caps(given: Sequence[str]) -> dict[str, int]:
     found = {}
     for text in given:
         parts = _CAP.fullmatch(text)
@@ -165,7 +175,7 @@ def _caps(given: Sequence[str]) -> dict[str, int]:
     return found
 
 
-def _filters(given: Sequence[str]) -> Where:
+def _parse_filters(given: Sequence[str]) -> Where:
     from dataclasses import replace
 
     from trilith.serving.recommend.messages import Between, Not

@@ -41,10 +41,10 @@ def reference(
     """
     from trilith.job import job_schema
     from trilith.job.schema.problems import did_you_mean
-    from trilith.job.schema.reference import reference as parts_of
+    from trilith.job.schema.reference import build_reference as parts_of
 
     parts = parts_of(job_schema())
-    lines = [*_found(parts, key or "")]
+    lines = [*_lookup_lines(parts, key or "")]
     if not lines:
         names = {key.name for part in parts for keys in part.keys.values() for key in keys}
         hint = did_you_mean(str(key).rpartition(".")[2], names)
@@ -52,10 +52,10 @@ def reference(
     typer.echo("\n".join(lines))
 
 
-def _found(parts: Sequence[ReferenceSection], wanted: str) -> Iterator[str]:
+def _lookup_lines(parts: Sequence[ReferenceSection], wanted: str) -> Iterator[str]:
     for part in parts:
-        if _is_at(part.place, wanted):
-            yield from _part(part)
+        if _matches_path(part.place, wanted):
+            yield from _section_lines(part)
             return
     keys = [
         (part, kinds, key)
@@ -63,43 +63,43 @@ def _found(parts: Sequence[ReferenceSection], wanted: str) -> Iterator[str]:
         for kinds, several in part.keys.items()
         for key in several
     ]
-    there = [entry for entry in keys if _is_at(_within(entry[0], entry[2]), wanted)]
+    there = [entry for entry in keys if _matches_path(_key_path(entry[0], entry[2]), wanted)]
     for place, (part, kinds, key) in enumerate(
         there or [entry for entry in keys if entry[2].name == wanted]
     ):
         yield from [""] if place else []
-        yield from _key(part, kinds, key, _shown(_within(part, key)))
+        yield from _key_lines(part, kinds, key, _display_path(_key_path(part, key)))
 
 
-def _part(part: ReferenceSection) -> Iterator[str]:
-    yield from [_shown(part.place)] if part.place else []
-    yield from _wrapped(part.description)
+def _section_lines(part: ReferenceSection) -> Iterator[str]:
+    yield from [_display_path(part.place)] if part.place else []
+    yield from _wrap_text(part.description)
     for kind, what in part.kinds.items():
-        yield from _wrapped(f"{part.tag}: {kind} - {what}", "  ")
+        yield from _wrap_text(f"{part.tag}: {kind} - {what}", "  ")
     for kinds, keys in part.keys.items():
         for key in keys:
             yield ""
-            yield from _key(part, kinds, key, key.name)
+            yield from _key_lines(part, kinds, key, key.name)
 
 
-def _key(
+def _key_lines(
     part: ReferenceSection, kinds: Sequence[str], key: ReferenceKey, name: str
 ) -> Iterator[str]:
     default = "required" if key.default is None else f"default {key.default}"
     yield f"{name}  ({key.type}; {default})"
-    yield from _wrapped(key.description, "  ")
+    yield from _wrap_text(key.description, "  ")
     if len(kinds) < len(part.kinds):
-        yield from _wrapped(f"Only with {part.tag}: {', '.join(kinds)}.", "  ")
+        yield from _wrap_text(f"Only with {part.tag}: {', '.join(kinds)}.", "  ")
     yield f"  Example: {key.name}: {key.example}"
     if key.keys_at is not None:
-        yield f"  Its keys: trilith job reference {_shown(key.keys_at)}"
+        yield f"  Its keys: trilith job reference {_display_path(key.keys_at)}"
 
 
-def _within(part: ReferenceSection, key: ReferenceKey) -> str:
+def _key_path(part: ReferenceSection, key: ReferenceKey) -> str:
     return f"{part.place}.{key.name}".lstrip(".")
 
 
-def _is_at(place: str, wanted: str) -> bool:
+def _matches_path(place: str, wanted: str) -> bool:
     """Return whether user input, such as features[user].ttl or features.ttl, matches a key path."""
     pattern = re.escape(place)
     for name, written in _NAMES.items():
@@ -107,13 +107,13 @@ def _is_at(place: str, wanted: str) -> bool:
     return re.fullmatch(pattern, wanted) is not None
 
 
-def _shown(place: str) -> str:
+def _display_path(place: str) -> str:
     for name in _NAMES:
         place = place.replace(name, "")
     return place
 
 
-def _wrapped(text: str, indent: str = "") -> Iterator[str]:
+def _wrap_text(text: str, indent: str = "") -> Iterator[str]:
     width = min(shutil.get_terminal_size((_WIDEST, 24)).columns, _WIDEST)
     for paragraph in text.split("\n\n"):
         yield from textwrap.wrap(paragraph, width, initial_indent=indent, subsequent_indent=indent)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.output_files import is_foreign, write_output
+from trilith.cli.output_files import is_foreign_file, write_output
 from trilith.cluster.errors import RunError
 
 if TYPE_CHECKING:
@@ -71,21 +71,21 @@ class ReportFile:
 
         if self._document is None or metrics.is_empty:
             return
-        settings = self._document.shown(self._document.root)
+        settings = self._document.redact(self._document.root)
         clock = plan.examples.event_time
         run = Run(
             name=plan.name,
             metrics=metrics,
             final=progress,
-            history=self._history.looks,
+            history=self._history.samples,
             job_text=yaml.safe_dump(settings, sort_keys=False, default_flow_style=None, width=100),
             record_us=clock.step_us if isinstance(clock, OffsetClock) else None,
         )
         page = run_page(run, found)
-        write_page(page, self._requested, Path("runs", plan.name, "report.html"))
+        write_report_page(page, self._requested, Path("runs", plan.name, "report.html"))
 
 
-def write_page(page: Page, requested: Path | None, usual: Path) -> None:
+def write_report_page(page: Page, requested: Path | None, usual: Path) -> None:
     """Write a report to `requested`, or else to `usual`, and print its path.
 
     Raises RunError if `requested` is not writable. If `usual` is not writable, only prints a warning.
@@ -94,7 +94,7 @@ def write_page(page: Page, requested: Path | None, usual: Path) -> None:
 
     file = requested or usual
     try:
-        if requested is None and is_foreign(file, REPORT_SIGNATURE):
+        if requested is None and is_foreign_file(file, REPORT_SIGNATURE):
             raise RunError(f"{file} exists and is not a Trilith report")  # noqa: TRY301
         write_output(file, render_page(page))
     except RunError as error:

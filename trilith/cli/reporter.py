@@ -19,12 +19,12 @@ from rich.text import Text
 from trilith.base import formatting
 from trilith.base.clock import SystemClock
 from trilith.base.jit.compilation import on_compile, task_progress
-from trilith.base.log_format import configure_logging, is_json, json_line
+from trilith.base.log_format import configure_logging, format_json_line, is_json_logging
 from trilith.base.metrics import declared_metrics
-from trilith.base.units import Routine
-from trilith.cli.terminal.console import console
+from trilith.base.units import RoutineMessage
+from trilith.cli.terminal.console import make_console
 from trilith.worker.counters import TrainingCounters
-from trilith.worker.metrics.loop_figures import loop_figures
+from trilith.worker.metrics.loop_figures import loop_metrics
 from trilith.worker.metrics.progress import LABEL_METRICS
 
 if TYPE_CHECKING:
@@ -46,23 +46,23 @@ _STYLES = {_TRAINING: "green", "finished": "green", "failed": "red"}
 
 
 class Reporter(Protocol):
-    """Prints a run's progress. notify() and step() are thread-safe; call progress() from the run's thread."""
+    """Prints a run's progress. notify() and show_step() are thread-safe; call show_progress() from the run's thread."""
 
     def notify(self, message: str) -> None:
         """Print a message that stays on the screen, such as a server's address."""
         ...
 
-    def step(self, message: str) -> None:
+    def show_step(self, message: str) -> None:
         """Show the current preparation step, such as compiling."""
         ...
 
-    def progress(self, progress: RunProgress) -> None:
+    def show_progress(self, progress: RunProgress) -> None:
         """Print the state of the run."""
         ...
 
 
 @contextmanager
-def reporting(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
+def open_reporter(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
     """Yield a reporter on standard error: a live panel on a terminal, and log lines otherwise.
 
     TRILITH_LOG=json selects JSON lines. `plain` forces log lines. `quiet` hides progress and routine
@@ -70,13 +70,13 @@ def reporting(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
     """
     clock, due_s = SystemClock(), 0.0
 
-    def compiling(kernel: str) -> None:
+    def report_compiling(kernel: str) -> None:
         nonlocal due_s
         if isinstance(reporter, PanelReporter) or clock.monotonic_s() >= due_s:
             due_s = clock.monotonic_s() + _LINE_EVERY_S
-            reporter.step(f"{_task_bar()}compiling kernel {kernel} (first run only)")
+            reporter.show_step(f"{_task_bar()}compiling kernel {kernel} (first run only)")
 
-    with _reporter(name, plain=plain, quiet=quiet) as reporter, on_compile(compiling):
+    with _choose_reporter(name, plain=plain, quiet=quiet) as reporter, on_compile(report_compiling):
         yield reporter
 
 
@@ -89,9 +89,9 @@ def _task_bar() -> str:
 
 
 @contextmanager
-def _reporter(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
-    screen = console(stderr=True)
-    if is_json() and not quiet:
+def _choose_reporter(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
+    screen = make_console(stderr=True)
+    if is_json_logging() and not quiet:
         configure_logging()
         yield JsonReporter(SystemClock())
         return
@@ -115,13 +115,13 @@ class QuietReporter:
         self._console = console
 
     def notify(self, message: str) -> None:
-        if not isinstance(message, Routine):
+        if not isinstance(message, RoutineMessage):
             self._console.print(message, soft_wrap=True)
 
-    def step(self, message: str) -> None:
+    def show_step(self, message: str) -> None:
         """Do nothing."""
 
-    def progress(self, progress: RunProgress) -> None:
+    def show_progress(self, progress: RunProgress) -> None:
         """Do nothing."""
 
 
@@ -130,23 +130,23 @@ class LineReporter:
 
     def __init__(self, console: Console) -> None:
         self._console = console
-        self._next_s = 0.0
+        self._next_report_s = 0.0
         self._state = _TRAINING
 
     def notify(self, message: str) -> None:
         self._console.print(message, soft_wrap=True)
 
-    def step(self, message: str) -> None:
+    def show_step(self, message: str) -> None:
         self.notify(f"{message} …")
 
-    def progress(self, progress: RunProgress) -> None:
+    def show_progress(self, progress: RunProgress) -> None:
         """Print a progress line if the state changed, a line is due, or the run's timer restarted."""
         before = self._state
         self._state = _TRAINING if progress.history is not None else state_text(progress)
-        went_back = progress.elapsed_s < self._next_s - _LINE_EVERY_S
-        is_due = went_back or progress.elapsed_s >= self._next_s
+        went_back = progress.elapsed_s < self._next_report_s - _LINE_EVERY_S
+        is_due = went_back or progress.elapsed_s >= self._next_report_s
         if self._state != before or (is_due and progress.state == _TRAINING):
-            self._next_s = progress.elapsed_s + _LINE_EVERY_S
+            self._next_report_s = progress.elapsed_s + _LINE_EVERY_S
             self.notify(progress_line(progress))
 
 
@@ -158,10 +158,10 @@ class PanelReporter:
     def notify(self, message: str) -> None:
         self._live.console.print(message, soft_wrap=True)
 
-    def step(self, message: str) -> None:
+    def show_step(self, message: str) -> None:
         self._live.update(Spinner("line", Text(f"{message} …")))
 
-    def progress(self, progress: RunProgress) -> None:
+    def show_progress(self, progress: RunProgress) -> None:
         self._live.update(progress_panel(self._name, progress))
 
 
@@ -176,10 +176,10 @@ class JsonReporter:
     def notify(self, message: str) -> None:
         self._write(str(message))
 
-    def step(self, message: str) -> None:
+    def show_step(self, message: str) -> None:
         self._write(message)
 
-    def progress(self, progress: RunProgress) -> None:
+    def show_progress(self, progress: RunProgress) -> None:
         now_s = self._clock.monotonic_s()
         if now_s < self._due_s and progress.state == self._state:
             return
@@ -196,36 +196,38 @@ class JsonReporter:
         self._write("progress", **found)
 
     def _write(self, message: str, **more: object) -> None:
-        line = json_line("info", message, at_s=self._clock.now_us() / 1e6, **more)
+        line = format_json_line("info", message, at_s=self._clock.now_us() / 1e6, **more)
         sys.stderr.write(f"{line}\n")
         sys.stderr.flush()
 
 
 def progress_line(progress: RunProgress) -> str:
-    figures = loop_figures(progress.loop)
+    figures = loop_metrics(progress.loop)
     parts = [f"{progress.elapsed_s:7.1f} s", f"{progress.examples:,} examples"]
     if progress.state == _TRAINING:
-        parts.append(formatting.rate(progress.examples_per_s))
+        parts.append(formatting.format_rate(progress.examples_per_s))
     parts += [
         f"{name} {value} ({note})" for name, value, note in figures if value != formatting.UNKNOWN
     ]
     if progress.rmse is not None:
-        parts.append(f"rmse {formatting.amount(progress.rmse)}")
+        parts.append(f"rmse {formatting.format_amount(progress.rmse)}")
     elif progress.has_labels:
-        parts.append(f"auc {formatting.metric(progress.auc)}")
-        parts.append(f"log loss {formatting.metric(progress.log_loss)}")
+        parts.append(f"auc {formatting.format_metric(progress.auc)}")
+        parts.append(f"log loss {formatting.format_metric(progress.log_loss)}")
     if (top := progress.retrieval) is not None:
-        own, popular = (formatting.metric(rate, 3) for rate in (top.hit_rate, top.popular_hit_rate))
+        own, popular = (
+            formatting.format_metric(rate, 3) for rate in (top.hit_rate, top.popular_hit_rate)
+        )
         parts.append(f"hr@{top.k} {own} (popular {popular})")
     parts += [
-        *(f"{name} {formatting.metric(value)}" for name, value in progress.ranking.items()),
+        *(f"{name} {formatting.format_metric(value)}" for name, value in progress.ranking.items()),
         f"rows {progress.rows:,} (+{progress.rows_admitted:,} -{progress.rows_expired:,})",
     ]
     if progress.staleness_p99_s is not None:
-        parts.append(f"staleness p99 {formatting.seconds(progress.staleness_p99_s)}")
+        parts.append(f"staleness p99 {formatting.format_seconds(progress.staleness_p99_s)}")
     parts.append(f"quarantined {sum(progress.quarantined.values()):,}")
     if progress.store is not None:
-        parts.append(f"store {_store(progress)}")
+        parts.append(f"store {_store_text(progress)}")
     parts += _count_texts(progress)
     if state_text(progress) != _TRAINING:
         parts.append(state_text(progress))
@@ -241,28 +243,33 @@ def progress_line(progress: RunProgress) -> str:
 def progress_panel(name: str, progress: RunProgress) -> RenderableType:
     stream = {
         "examples": f"{progress.examples:,}",
-        "rate": formatting.rate(progress.examples_per_s),
-        "time": formatting.span(progress.elapsed_s),
-        "event time": formatting.instant(progress.event_ts_us),
+        "rate": formatting.format_rate(progress.examples_per_s),
+        "time": formatting.format_elapsed(progress.elapsed_s),
+        "event time": formatting.format_timestamp(progress.event_ts_us),
     }
     if progress.staleness_p99_s is not None:
-        median, late = map(formatting.seconds, (progress.staleness_p50_s, progress.staleness_p99_s))
+        median, late = map(
+            formatting.format_seconds, (progress.staleness_p50_s, progress.staleness_p99_s)
+        )
         stream["staleness"] = f"{median}, p99 {late}"
     quality = {
-        "AUC": formatting.metric(progress.auc),
-        "log loss": formatting.metric(progress.log_loss),
-        "calibration": formatting.metric(progress.calibration, 3),
-        "window AUC": formatting.metric(progress.window_auc),
-        **{name.upper(): formatting.metric(value) for name, value in progress.ranking.items()},
+        "AUC": formatting.format_metric(progress.auc),
+        "log loss": formatting.format_metric(progress.log_loss),
+        "calibration": formatting.format_metric(progress.calibration, 3),
+        "window AUC": formatting.format_metric(progress.window_auc),
+        **{
+            name.upper(): formatting.format_metric(value)
+            for name, value in progress.ranking.items()
+        },
     }
     if progress.rmse is not None:
-        quality = {"RMSE": formatting.amount(progress.rmse)}
+        quality = {"RMSE": formatting.format_amount(progress.rmse)}
     if (top := progress.retrieval) is not None:
         found = {f"HR@{top.k}": top.hit_rate, "  popular": top.popular_hit_rate}
         if not progress.has_labels:
             quality = {}
             found |= {f"NDCG@{top.k}": top.ndcg, "coverage": top.coverage}
-        quality |= {name: formatting.metric(value) for name, value in found.items()}
+        quality |= {name: formatting.format_metric(value) for name, value in found.items()}
     model = {
         "rows": f"{progress.rows:,}",
         "admitted": f"{progress.rows_admitted:,}",
@@ -279,7 +286,7 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
         grid.add_row(*(text for pair in row for text in (*pair, "")))
     foot = [f"quarantined {sum(progress.quarantined.values()):,}", *_count_texts(progress)]
     if progress.store is not None:
-        foot.append(f"store {_store(progress)}")
+        foot.append(f"store {_store_text(progress)}")
     title = Text.assemble(
         name, " · ", (state_text(progress), _STYLES.get(progress.state, "yellow"))
     )
@@ -291,7 +298,7 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
     if progress.loop_problem is not None:
         lines.append(Text(str(progress.loop_problem), "yellow"))
     panel = Panel(
-        Group(*loop_lines(progress.loop), grid, *lines),
+        Group(*closed_loop_lines(progress.loop), grid, *lines),
         title=title,
         title_align="left",
         expand=False,
@@ -299,11 +306,11 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
     return Constrain(panel, _PANEL_COLUMNS)
 
 
-def loop_lines(metrics: Mapping[str, float | None]) -> list[Text]:
+def closed_loop_lines(metrics: Mapping[str, float | None]) -> list[Text]:
     """Render what a closed loop earns. Other jobs get no lines."""
     return [
         Text.assemble((f"{name:<19}", "dim"), (f"{value:>6} ", "bold"), (note, "dim"))
-        for name, value, note in loop_figures(metrics)
+        for name, value, note in loop_metrics(metrics)
     ]
 
 
@@ -325,7 +332,7 @@ def _count_texts(progress: RunProgress) -> list[str]:
     ]
 
 
-def _store(progress: RunProgress) -> str:
+def _store_text(progress: RunProgress) -> str:
     if progress.saved_epoch is None:
         return str(progress.store)
     return f"{progress.store}, saved epoch {progress.saved_epoch:,}"

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.background import in_background
+from trilith.base.background import run_in_background
 
 if TYPE_CHECKING:
     import threading
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 _POLL_S = 0.1
 
 
-def planned(
+def build_plan(
     job: Path | LoadedJob,
     *,
     max_examples: int | None = None,
@@ -46,16 +46,16 @@ def planned(
     follow: Wait for new records at the end of the source, unless the job file says otherwise.
     """
     from trilith.job import LoadedJob, load_job
-    from trilith.job.plan import with_options
-    from trilith.job.planner import resolve
+    from trilith.job.plan import with_cli_overrides
+    from trilith.job.planner import resolve_plan
 
     job = job if isinstance(job, LoadedJob) else load_job(job)
-    plan = resolve(job, store=store, init_from=init_from, follow=follow, only_trains=True)
-    return with_options(plan, max_examples=max_examples, keep_going=keep_going)
+    plan = resolve_plan(job, store=store, init_from=init_from, follow=follow, only_trains=True)
+    return with_cli_overrides(plan, max_examples=max_examples, keep_going=keep_going)
 
 
 @contextmanager
-def served_job(
+def load_job_for_serving(
     job_file: Path,
     *,
     http: str | None,
@@ -69,30 +69,35 @@ def served_job(
     `trains` is True if this process will also train.
     """
     from trilith.base.system import has_memory_files
-    from trilith.job.opening.runtime import serve_section
-    from trilith.job.opening.serving import why_in_threads
-    from trilith.job.schema.compatibility import require
+    from trilith.job.opening.runtime import resolve_serve_section
+    from trilith.job.opening.serving import threaded_serving_reason
+    from trilith.job.schema.compatibility import require_compatible
     from trilith.job.schema.document import ErrorLocations, read_document
-    from trilith.job.schema.job_file import checked_job
-    from trilith.serving.server.startup import starting
+    from trilith.job.schema.job_file import validate_job
+    from trilith.serving.server.startup import serve_startup_health
 
     document = read_document(job_file, os.environ)
     if http is not None:
-        document = document.changed(("serve", "http"), http)
-    job = checked_job(document, os.environ)
-    require(job.document)
-    config = serve_section(job, ErrorLocations(job.document), replicas)
+        document = document.with_value(("serve", "http"), http)
+    job = validate_job(document, os.environ)
+    require_compatible(job.document)
+    config = resolve_serve_section(job, ErrorLocations(job.document), replicas)
     if config.is_multiprocess and not has_memory_files():
         why = "several serving processes need Linux's memory files; leave this key out"
         ErrorLocations(job.document).reject(("serve", "processes"), why)
     with ExitStack() as stack:
-        if config.is_multiprocess or (trains and not why_in_threads(job.settings)):
-            from trilith.serving.multiprocess.early_fork import start_early, stop_forked
+        if config.is_multiprocess or (trains and not threaded_serving_reason(job.settings)):
+            from trilith.serving.multiprocess.early_fork import (
+                start_server_early,
+                stop_fork_servers,
+            )
 
-            stack.callback(stop_forked)
+            stack.callback(stop_fork_servers)
             for _ in range(max(1, config.replicas)):
-                start_early()
-        stack.enter_context(starting(replace(config, shares_port=shares_ports).servers))
+                start_server_early()
+        stack.enter_context(
+            serve_startup_health(replace(config, shares_port=shares_ports).replica_configs)
+        )
         yield job
 
 
@@ -116,11 +121,11 @@ def compile_kernels(
     """Load the job's numba kernels, and compile those that are not cached. Setting `stop` abandons this."""
     from trilith.job.warmup import warm_up
 
-    reporter.step("preparing the model")
-    unless_stopped(lambda: warm_up(plan, duty), stop)
+    reporter.show_step("preparing the model")
+    run_unless_stopped(lambda: warm_up(plan, duty), stop)
 
 
-def unless_stopped(compile_all: Callable[[], object], stop: threading.Event | None) -> None:
+def run_unless_stopped(compile_all: Callable[[], object], stop: threading.Event | None) -> None:
     """Run `compile_all` in a background thread, and wait until it finishes or `stop` is set.
 
     Raises the compilation's own error, or CompilingStoppedError if `stop` was set first.
@@ -128,7 +133,7 @@ def unless_stopped(compile_all: Callable[[], object], stop: threading.Event | No
     if stop is None:
         compile_all()
         return
-    done = in_background(compile_all, "compile")
+    done = run_in_background(compile_all, "compile")
     while wait([done], _POLL_S).not_done:
         if stop.is_set():
             raise CompilingStoppedError
@@ -148,12 +153,12 @@ def exit_if_compiling(name: str, signals: StopOnSignal, *, is_done: bool) -> Ite
     try:
         yield
     except CompilingStoppedError:
-        sys.stderr.write(f"{name}: stopped by {signals.cause} while starting\n")
+        sys.stderr.write(f"{name}: stopped by {signals.signal_name} while starting\n")
         sys.stderr.flush()
         os._exit(0 if is_done else signals.exit_code)
 
 
-def local_run(
+def create_local_run(
     plan: Plan,
     reporter: Reporter,
     wanted: ResumeSpec,
@@ -169,22 +174,22 @@ def local_run(
     Compiling is skipped if a standby process is passed as `waiting`. `on_progress` also receives progress.
     """
     from trilith.base.clock import SystemClock
-    from trilith.base.redaction import printable_url
+    from trilith.base.redaction import redact_url
     from trilith.cluster.fleet.local.run import LocalRun
 
-    def tell(progress: RunProgress) -> None:
-        reporter.progress(progress)
+    def report_progress(progress: RunProgress) -> None:
+        reporter.show_progress(progress)
         if on_progress is not None:
             on_progress(progress)
 
     if plan.store is not None and waiting is None:
-        reporter.step(f"opening {printable_url(plan.store.url)}")
+        reporter.show_step(f"opening {redact_url(plan.store.url)}")
     duty: ProcessRole = "everything" if serve else "training"
     return LocalRun(
         plan,
         clock=SystemClock(),
         serve=serve,
-        on_progress=tell,
+        on_progress=report_progress,
         on_scored=on_scored,
         resume_from=wanted,
         notify=reporter.notify,
@@ -194,13 +199,13 @@ def local_run(
 
 
 @contextmanager
-def started(run: LocalRun, reporter: Reporter) -> Iterator[LocalRun]:
+def start_run(run: LocalRun, reporter: Reporter) -> Iterator[LocalRun]:
     """Start the run's servers, print their addresses, and close the run on exit."""
-    from trilith.base.units import Routine
+    from trilith.base.units import RoutineMessage
 
     with run:
         run.start_servers()
-        reported = str if run.fleet.replicas else Routine
+        reported = str if run.fleet.replicas else RoutineMessage
         if run.admin_address is not None:
             reporter.notify(reported(f"ps-admin reaches this job at {run.admin_address}"))
         if run.page_url is not None:

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from trilith.base.jit.compilation import on_first_compile
-from trilith.cli.exit_codes import Exit, exit_codes
+from trilith.cli.exit_codes import Exit, exit_on_error
 from trilith.cli.options import Checkpoint, JobFile, ServerTargets, StoreToRead
 from trilith.cli.output_files import check_not_input, check_outputs
-from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
+from trilith.cli.terminal.access_options import AccessOptions, with_access_options  # typer reads it
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -33,7 +33,7 @@ _REASONS_SHOWN = 3
 _NO_VERSION = {"model": None, "epochs": (), "staleness_s": None, "newest_event_ts_us": None}
 
 
-@with_access("predict")
+@with_access_options("predict")
 def score(
     job_file: JobFile,
     file: Annotated[
@@ -73,7 +73,7 @@ def score(
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print a summary as JSON.")] = False,
     *,
-    access: Access,
+    access: AccessOptions,
 ) -> None:
     """Score every record of a file with the trained model (batch inference).
 
@@ -91,19 +91,21 @@ def score(
     """
     _check_options(out, store, epoch, target, kind, as_json=as_json)
     with (
-        exit_codes(str(job_file), as_json=as_json),
+        exit_on_error(str(job_file), as_json=as_json),
         on_first_compile(lambda line: typer.echo(line, err=True)),
     ):
         from trilith.job import load_job
-        from trilith.job.schema.compatibility import require
+        from trilith.job.schema.compatibility import require_compatible
 
         if out != "-" and Path(out).exists():
             check_outputs(job_file, Path(out))
             check_not_input(Path(out), Path(), file)
         job = load_job(job_file)
-        require(job.document, "score")
-        with _at_a_path(file) as path:
-            counts, last = _score(job, path, out, keep or [], store, epoch, target, kind, access)
+        require_compatible(job.document, "score")
+        with _input_as_path(file) as path:
+            counts, last = _score_file(
+                job, path, out, keep or [], store, epoch, target, kind, access
+            )
     _print_summary(out, counts, last, as_json=as_json)
     if counts.records and not counts.predictions:
         typer.echo(f"{file}: no record could be scored", err=True)
@@ -136,7 +138,7 @@ def _check_options(
 
 
 @contextmanager
-def _at_a_path(file: str) -> Iterator[str]:
+def _input_as_path(file: str) -> Iterator[str]:
     if file != "-":
         yield file
         return
@@ -147,7 +149,7 @@ def _at_a_path(file: str) -> Iterator[str]:
         yield str(path)
 
 
-def _score(
+def _score_file(
     job: LoadedJob,
     path: str,
     out: str,
@@ -156,26 +158,30 @@ def _score(
     checkpoint: str | None,
     target: list[str] | None,
     kind: str | None,
-    access: Access,
+    access: AccessOptions,
 ) -> tuple[ScoreCounts, Prediction | None]:
     from trilith.base.clock import SystemClock
-    from trilith.cli.terminal.console import console
-    from trilith.job.opening.file import FileOfJob
+    from trilith.cli.terminal.console import make_console
+    from trilith.job.opening.file import JobDataFile
     from trilith.job.planner import configure
-    from trilith.tools.scoring.prediction_file import prediction_file
+    from trilith.tools.scoring.prediction_file import open_predictions
     from trilith.tools.scoring.records import ExampleReader
-    from trilith.tools.scoring.score import REJECTED, columns_of, score_records
+    from trilith.tools.scoring.score import REJECTED, output_columns, score_records
 
     plan = configure(job, store=store)
-    records = FileOfJob(job, path, kind)
+    records = JobDataFile(job, path, kind)
     clock = SystemClock()
-    screen = console(stderr=True)
+    screen = make_console(stderr=True)
     with (
         screen.status("opening the model", spinner="line") as status,
-        _scorer(plan, checkpoint, target, clock, access) as (scorer, examples),
+        _open_scorer(plan, checkpoint, target, clock, access) as (scorer, examples),
     ):
         reader = ExampleReader(
-            examples, records.columns(), clock.now_us(), scorer.newest_event_ts_us, has=records.has
+            examples,
+            records.columns(),
+            clock.now_us(),
+            scorer.newest_event_ts_us,
+            has=records.has_column,
         )
         for name in {*reader.answers, REJECTED}.intersection(keep):
             raise typer.BadParameter(
@@ -193,7 +199,7 @@ def _score(
                 "items of a slate: add the column to get the predictions of whole slates",
                 err=True,
             )
-        with prediction_file(out, columns_of(reader, keep)) as writer:
+        with open_predictions(out, output_columns(reader, keep)) as writer:
             counts = score_records(
                 records.reader(wanted).read(records.file, 0),
                 reader,
@@ -206,8 +212,12 @@ def _score(
 
 
 @contextmanager
-def _scorer(
-    plan: JobConfig, checkpoint: str | None, target: list[str] | None, clock: Clock, access: Access
+def _open_scorer(
+    plan: JobConfig,
+    checkpoint: str | None,
+    target: list[str] | None,
+    clock: Clock,
+    access: AccessOptions,
 ) -> Iterator[tuple[Scorer, ExampleSpec]]:
     from trilith.tools.scoring.scorers import ServedScorer, StoredScorer
 
@@ -242,8 +252,8 @@ def _print_summary(
         return
     of_model = "" if last is None else f"; {version_text(last)}"
     typer.echo(
-        f"{out}: {formatting.count(counts.predictions, 'prediction')} of "
-        f"{formatting.count(counts.records, 'record')}{of_model}",
+        f"{out}: {formatting.format_count(counts.predictions, 'prediction')} of "
+        f"{formatting.format_count(counts.records, 'record')}{of_model}",
         err=True,
     )
     for reason, n in counts.rejected.most_common(_REASONS_SHOWN):

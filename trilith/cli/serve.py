@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.frozen import FrozenOptions, HeldPart, Listen, PartAddresses, serve_frozen
 from trilith.cli.on_cluster import (
     Address,
@@ -18,7 +18,7 @@ from trilith.cli.on_cluster import (
     ShowLogs,
     Standbys,
     Workers,
-    reject_numbers,
+    reject_cluster_options,
     serve_on_cluster,
 )
 from trilith.cli.options import (
@@ -32,7 +32,7 @@ from trilith.cli.options import (
     Reset,
     Store,
 )
-from trilith.cli.run_setup import planned, resume_spec, served_job
+from trilith.cli.run_setup import build_plan, load_job_for_serving, resume_spec
 
 
 def serve(
@@ -115,7 +115,7 @@ def serve(
             "process"
         )
     if cluster is None:
-        reject_numbers(**numbers, show_logs=show_logs)
+        reject_cluster_options(**numbers, show_logs=show_logs)
     elif http is not None or wait:
         raise typer.BadParameter(
             "--http and --wait do not work with --cluster; set serve.http in the job file, and deploy "
@@ -140,7 +140,7 @@ def serve(
                 f"{'it' if len(wrong) == 1 else 'them'} out with --frozen (--epoch chooses a checkpoint)"
             )
     subject = str(job_file)
-    with exit_codes(subject):
+    with exit_on_error(subject):
         if frozen:
             options = dataclasses.replace(options, http=http)
             serve_frozen(job_file, store, options, plain=plain, quiet=quiet)
@@ -161,8 +161,8 @@ def serve(
             )
             serve_on_cluster(shipped, where, replace=replace)
         else:
-            with served_job(job_file, http=http, shares_ports=wait, trains=True) as job:
-                plan = planned(
+            with load_job_for_serving(job_file, http=http, shares_ports=wait, trains=True) as job:
+                plan = build_plan(
                     job, store=store, init_from=init_from, keep_going=keep_going, follow=True
                 )
                 from trilith.cli.serve_local import serve_locally

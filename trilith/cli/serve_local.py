@@ -9,19 +9,19 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.base.priority import run_process_behind_serving
+from trilith.base.priority import renice_process_below_serving
 from trilith.base.rpc.tracing import start_tracing
-from trilith.base.units import Routine
-from trilith.cli.reporter import reporting
-from trilith.cli.run_setup import compile_kernels, exit_if_compiling, local_run, started
+from trilith.base.units import RoutineMessage
+from trilith.cli.reporter import open_reporter
+from trilith.cli.run_setup import compile_kernels, create_local_run, exit_if_compiling, start_run
 from trilith.cli.signals import StopOnSignal
 from trilith.cluster.fleet.job_ports import share_ports
-from trilith.cluster.fleet.job_processes import stop_together
+from trilith.cluster.fleet.job_processes import stop_replicas
 from trilith.cluster.fleet.local.waiting import WaitingProcess
 from trilith.ingest.errors import SourceError, UnusableDataError
 from trilith.serving.multiprocess.child import ServingProcessSpec
-from trilith.serving.multiprocess.early_fork import warm_up_forked
-from trilith.serving.replica.row_store import stores_of
+from trilith.serving.multiprocess.early_fork import warm_up_fork_servers
+from trilith.serving.replica.row_store import make_factories
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -38,14 +38,14 @@ def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, qu
     with (
         StopOnSignal(reloads=True) as signals,
         exit_if_compiling(plan.name, signals, is_done=True),
-        reporting(plan.name, plain=plain, quiet=quiet) as reporter,
+        open_reporter(plan.name, plain=plain, quiet=quiet) as reporter,
         ExitStack() as stack,
     ):
         if plan.serve.in_child:
-            _warm_up_child(plan)
+            _warm_up_fork_server(plan)
         run: LocalRun | None
         if not wait:
-            run = local_run(plan, reporter, wanted, serve=True, stop=signals.stop)
+            run = create_local_run(plan, reporter, wanted, serve=True, stop=signals.stop)
         else:
             share_ports(plan, stack)
             plan = replace(plan, serve=replace(plan.serve, shares_port=True))
@@ -53,26 +53,26 @@ def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, qu
             waiting = WaitingProcess(plan, SystemClock(), reporter.notify)
             stack.enter_context(waiting)
             compile_kernels(plan, reporter, stop=signals.stop)
-            take = partial(local_run, plan, reporter, wanted, serve=True, waiting=waiting)
+            take = partial(create_local_run, plan, reporter, wanted, serve=True, waiting=waiting)
             report = partial(
                 _report_addresses, plan, waiting.replicas, reporter, ", from its checkpoints"
             )
             run = waiting.wait(take, signals.stop, report)
             if run is None:
                 _report_stopped(signals, reporter)
-                stop_together(waiting.replicas, signals.notice_s(plan.serve.notice_s))
+                stop_replicas(waiting.replicas, signals.notice_s(plan.serve.notice_s))
                 return
-        with started(run, reporter):
+        with start_run(run, reporter):
             _report_addresses(plan, run.fleet.replica_processes, reporter)
-            if all(replica.in_child for replica in run.fleet.replica_processes):
-                run_process_behind_serving()
+            if all(replica.uses_child_processes for replica in run.fleet.replica_processes):
+                renice_process_below_serving()
             _train(run, signals, reporter)
 
 
-def _warm_up_child(plan: Plan) -> None:
+def _warm_up_fork_server(plan: Plan) -> None:
     """Let the fork server of the serving process load the model's kernels in the background."""
-    features, tables = plan.examples.features, stores_of(plan.shards)
-    warm_up_forked(
+    features, tables = plan.examples.features, make_factories(plan.shards)
+    warm_up_fork_servers(
         ServingProcessSpec(
             features, plan.make_model, plan.name, plan.name, tables, plan.serve, None, None
         )
@@ -82,15 +82,15 @@ def _warm_up_child(plan: Plan) -> None:
 def _train(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:
     has_left = threading.Event()
 
-    def leave() -> None:
+    def drain_on_stop() -> None:
         try:
             signals.stop.wait()
             _report_stopped(signals, reporter)
-            run.leave(signals.notice_s(run.coordinator.plan.serve.notice_s))
+            run.stop_serving(signals.notice_s(run.coordinator.plan.serve.notice_s))
         finally:
             has_left.set()
 
-    leaving = threading.Thread(target=leave, name="leave", daemon=True)
+    leaving = threading.Thread(target=drain_on_stop, name="leave", daemon=True)
     leaving.start()
     try:
         run.run(has_left, hold=True)
@@ -99,7 +99,7 @@ def _train(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:
         if isinstance(error, UnusableDataError) and not run.progress().examples_before:
             raise
         reporter.notify(f"{error}; still serving the model trained so far")
-        run.hold(has_left)
+        run.serve_until_stopped(has_left)
         raise
     finally:
         signals.stop.set()
@@ -116,5 +116,5 @@ def _report_addresses(
 
 
 def _report_stopped(signals: StopOnSignal, reporter: Reporter) -> None:
-    cause = f" by {signals.cause}" if signals.cause else ""
-    reporter.notify(Routine(f"stopped{cause}: finishing the requests in flight"))
+    cause = f" by {signals.signal_name}" if signals.signal_name else ""
+    reporter.notify(RoutineMessage(f"stopped{cause}: finishing the requests in flight"))

@@ -9,7 +9,7 @@ import socket
 import threading
 from typing import Self
 
-from trilith.base.watched_files import read_all_again
+from trilith.base.watched_files import force_reload_all
 
 logger = logging.getLogger(__name__)
 
@@ -31,12 +31,12 @@ class StopOnSignal:
         self.signal: signal.Signals | None = None
         self._reader, self._writer = socket.socketpair()
         self._writer.setblocking(False)
-        self._thread = threading.Thread(target=self._listen, name="signals", daemon=True)
-        self._before: dict[signal.Signals, signal._HANDLER] = {}
-        self._fd_before = -1
+        self._thread = threading.Thread(target=self._handle_signals, name="signals", daemon=True)
+        self._previous_handlers: dict[signal.Signals, signal._HANDLER] = {}
+        self._previous_wakeup_fd = -1
 
     @property
-    def cause(self) -> str:
+    def signal_name(self) -> str:
         """The name of the received signal, such as "Ctrl-C", or "" if there was none."""
         if self.signal is None:
             return ""
@@ -53,30 +53,30 @@ class StopOnSignal:
 
     def __enter__(self) -> Self:
         self._thread.start()
-        self._fd_before = signal.set_wakeup_fd(self._writer.fileno())
+        self._previous_wakeup_fd = signal.set_wakeup_fd(self._writer.fileno())
         for number in _SIGNALS:
             # Respect nohup, which ignores SIGHUP on purpose. A shell's & ignores SIGINT only incidentally.
             if number == signal.SIGHUP and signal.getsignal(number) == signal.SIG_IGN:
                 continue
             # Python writes a signal to the wakeup socket only if the signal has a handler.
-            self._before[number] = signal.signal(number, lambda *_: None)
+            self._previous_handlers[number] = signal.signal(number, lambda *_: None)
         return self
 
     def __exit__(self, *_: object) -> None:
-        for number, handler in self._before.items():
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
-        signal.set_wakeup_fd(self._fd_before)
+        signal.set_wakeup_fd(self._previous_wakeup_fd)
         self._writer.close()
         self._thread.join()
         self._reader.close()
 
-    def _listen(self) -> None:
+    def _handle_signals(self) -> None:
         while received := self._reader.recv(16):
             for number in received:
                 if number not in _SIGNALS:
                     continue
-                if number == signal.SIGHUP and self._is_reload():
-                    read_all_again()
+                if number == signal.SIGHUP and self._sighup_means_reload():
+                    force_reload_all()
                     logger.warning(
                         "SIGHUP: reloaded tokens and certificates; other settings are unchanged"
                     )
@@ -86,7 +86,7 @@ class StopOnSignal:
                 self.signal = signal.Signals(number)
                 self.stop.set()
 
-    def _is_reload(self) -> bool:
+    def _sighup_means_reload(self) -> bool:
         return self._reloads and (not self._had_terminal or _has_terminal())
 
 

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import exit_on_error
 
 
 def stop(
@@ -33,11 +33,11 @@ def stop(
       trilith stop my-job.yaml
       trilith stop my-job --cluster ray://head.example:10001
     """
-    with exit_codes(job):
-        name = _name_of(job)
-        from trilith.cluster.fleet.ray.launch import stopping
+    with exit_on_error(job):
+        name = _resolve_job_name(job)
+        from trilith.cluster.fleet.ray.launch import job_stopper
 
-        with stopping(name, cluster) as finish:
+        with job_stopper(name, cluster) as finish:
             typer.echo(f"{name}: stopping", err=True)
             outcome = finish()
         if outcome is None:
@@ -52,7 +52,7 @@ def stop(
             raise UnsavedError(outcome.unsaved)
 
 
-def _name_of(job: str) -> str:
+def _resolve_job_name(job: str) -> str:
     # Unlike Path.is_file(), this accepts a string of any length.
     if not os.path.isfile(job):  # noqa: PTH113
         if Path(job).suffix in {".yaml", ".yml"}:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.on_cluster import (
     Address,
     ClusterOptions,
@@ -15,7 +15,7 @@ from trilith.cli.on_cluster import (
     ShowLogs,
     Standbys,
     Workers,
-    reject_numbers,
+    reject_cluster_options,
     train_on_cluster,
 )
 from trilith.cli.options import (
@@ -31,9 +31,9 @@ from trilith.cli.options import (
     Store,
 )
 from trilith.cli.output_files import check_outputs
-from trilith.cli.predictions_file import Predictions, PredictionsFile, check_predictions
+from trilith.cli.predictions_file import Predictions, PredictionsFile, check_predictions_option
 from trilith.cli.report_file import NoReport, Report, ReportFile
-from trilith.cli.run_setup import planned, resume_spec
+from trilith.cli.run_setup import build_plan, resume_spec
 
 if TYPE_CHECKING:
     import threading
@@ -97,9 +97,9 @@ def train(
     """
     numbers = {"shards": shards, "standbys": standbys, "workers": workers, "replicas": replicas}
     if cluster is None:
-        reject_numbers(**numbers, show_logs=show_logs)
-    check_predictions(predictions, on_cluster=cluster is not None)
-    with exit_codes(str(job_file)):
+        reject_cluster_options(**numbers, show_logs=show_logs)
+    check_predictions_option(predictions, on_cluster=cluster is not None)
+    with exit_on_error(str(job_file)):
         check_outputs(job_file, json_file, report, predictions)
         if cluster is not None:
             from trilith.cluster.fleet.ray.shipping import JobText
@@ -121,7 +121,7 @@ def train(
                 shipped, where, json_file=json_file, report=written, digest=digest
             )
             raise typer.Exit(code)
-        plan = planned(
+        plan = build_plan(
             job_file,
             max_examples=max_examples,
             store=store,
@@ -148,21 +148,21 @@ def _train(
     plain: bool,
     quiet: bool,
 ) -> int:
-    from trilith.base.units import Routine
+    from trilith.base.units import RoutineMessage
     from trilith.cli.outcome import show_outcome
-    from trilith.cli.reporter import reporting
-    from trilith.cli.run_setup import exit_if_compiling, local_run, started
+    from trilith.cli.reporter import open_reporter
+    from trilith.cli.run_setup import create_local_run, exit_if_compiling, start_run
     from trilith.cli.signals import StopOnSignal
     from trilith.ingest.errors import UnusableDataError
     from trilith.ingest.stream.events import LiveSource
-    from trilith.tools.report.outcome import outcome
+    from trilith.tools.report.outcome import run_results
 
     with StopOnSignal() as signals:
         with (
             exit_if_compiling(plan.name, signals, is_done=False),
-            reporting(plan.name, plain=plain, quiet=quiet) as reporter,
-            started(
-                local_run(
+            open_reporter(plan.name, plain=plain, quiet=quiet) as reporter,
+            start_run(
+                create_local_run(
                     plan,
                     reporter,
                     wanted,
@@ -179,15 +179,15 @@ def _train(
             progress, failure = _run_to_end(run, signals.stop)
             may_grow = isinstance(plan.source, LiveSource) and not plan.source.is_live
             if progress.stopped:
-                reporter.notify(Routine(f"stopped by {signals.cause}"))
+                reporter.notify(RoutineMessage(f"stopped by {signals.signal_name}"))
             elif failure is None and plan.train.max_examples is None and may_grow:
                 reporter.notify(
-                    Routine(
+                    RoutineMessage(
                         "there are no more records yet; set source.follow: true to wait for new ones"
                     )
                 )
             metrics = run.metrics
-            found = outcome(plan.name, progress, metrics, run.digest() if digest else None)
+            found = run_results(plan.name, progress, metrics, run.digest() if digest else None)
         show_outcome(found, json_file)
         report.write(plan, progress, metrics, found)
         predictions.write(progress)

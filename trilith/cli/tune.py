@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.compare import Processes, learner_server, side_by_side
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.compare import Processes, open_learner_server, run_comparison
+from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.options import JobFile, KeepGoing, Plain, Quiet
-from trilith.cli.output_files import check_outputs, is_foreign, write_output
+from trilith.cli.output_files import check_outputs, is_foreign_file, write_output
 from trilith.cluster.errors import RunError
 
 if TYPE_CHECKING:
@@ -80,30 +80,30 @@ def tune(
       trilith tune my-job.yaml --search model.dim=4..32
       trilith tune my-job.yaml --search model.dim=4..32 --search dense.optimizer.learning_rate=0.001..0.1 --time 30m
     """
-    with exit_codes(str(job_file)), learner_server(processes) as server:
-        _check_extra()
+    with exit_on_error(str(job_file)), open_learner_server(processes) as server:
+        _require_tune_extra()
         from trilith.base.clock import SystemClock
-        from trilith.base.section import duration_of
-        from trilith.cli.reporter import reporting
+        from trilith.base.section import to_seconds
+        from trilith.cli.reporter import open_reporter
         from trilith.cli.signals import StopOnSignal
-        from trilith.tools.compare.configurations import settings_of
-        from trilith.tools.compare.search_space import dimension
+        from trilith.tools.compare.configurations import trial_configs
+        from trilith.tools.compare.search_space import parse_dimension
         from trilith.tools.compare.tuning import Budget
         from trilith.tools.compare.tuning import tune as search_for
 
         target = out or job_file.with_name(f"{job_file.stem}-tuned.yaml")
-        _check_target(job_file, target)
+        _check_output_path(job_file, target)
         check_outputs(job_file, target)
-        if out is None and is_foreign(target, "trilith tune"):
+        if out is None and is_foreign_file(target, "trilith tune"):
             raise typer.BadParameter(f"{target} exists and is not from trilith tune; give --out")
-        dimensions = [dimension(option) for option in search]
-        budget = Budget(trials, None if time is None else duration_of(time), together)
+        dimensions = [parse_dimension(option) for option in search]
+        budget = Budget(trials, None if time is None else to_seconds(time), together)
         fixed = {searched.path for searched in dimensions if len(searched.choices) == 1}
 
         def compare(tried: Sequence[Mapping[KeyPath, Any]]) -> Sequence[TrialResult] | None:
             variants = [_variant(job_file, changes, fixed) for changes in tried]
-            settings = settings_of(variants, max_examples=max_examples, keep_going=keep_going)
-            results = side_by_side(settings, reporter, signals.stop, server, keep_all=False)
+            settings = trial_configs(variants, max_examples=max_examples, keep_going=keep_going)
+            results = run_comparison(settings, reporter, signals.stop, server, keep_all=False)
             if signals.stop.is_set():
                 return None
             if all(result.error is not None for result in results):
@@ -111,18 +111,18 @@ def tune(
             return results
 
         with StopOnSignal() as signals:
-            with reporting(job_file.stem, plain=plain, quiet=quiet) as reporter:
-                on_round = partial(_report, reporter)
+            with open_reporter(job_file.stem, plain=plain, quiet=quiet) as reporter:
+                on_round = partial(_report_best_trial, reporter)
                 found = search_for(
                     dimensions, budget, compare, SystemClock(), seed=seed, on_round=on_round
                 )
             if found:
-                _show(found, f"{job_file.stem}: {len(found)} settings tried, seed {seed}")
-                _write(job_file, target, found)
+                _print_trials(found, f"{job_file.stem}: {len(found)} settings tried, seed {seed}")
+                _write_tuned_job(job_file, target, found)
     raise typer.Exit(signals.exit_code)
 
 
-def _check_extra() -> None:
+def _require_tune_extra() -> None:
     try:
         import optuna  # noqa: F401
         import ruamel.yaml  # noqa: F401
@@ -130,7 +130,7 @@ def _check_extra() -> None:
         raise RunError(f"tune needs {error.name}; install Trilith's 'tune' extra") from error
 
 
-def _check_target(job_file: Path, target: Path) -> None:
+def _check_output_path(job_file: Path, target: Path) -> None:
     # Unlike Path.resolve(), this tolerates symlink loops.
     there, own = (Path(os.path.realpath(path)) for path in (target, job_file))
     if there.parent != own.parent:
@@ -144,39 +144,39 @@ def _check_target(job_file: Path, target: Path) -> None:
 
 def _variant(job_file: Path, changes: Mapping[KeyPath, Any], fixed: set[KeyPath]) -> JobVariant:
     """Return the job with these changes, named after those that differ between trials."""
-    from trilith.tools.compare.configurations import JobVariant, name_of
+    from trilith.tools.compare.configurations import JobVariant, variant_name
 
     varied = {path: value for path, value in changes.items() if path not in fixed}
-    return JobVariant(job_file, name_of(varied) or "the job as it is", changes)
+    return JobVariant(job_file, variant_name(varied) or "the job as it is", changes)
 
 
-def _report(reporter: Reporter, found: Sequence[SearchTrial]) -> None:
+def _report_best_trial(reporter: Reporter, found: Sequence[SearchTrial]) -> None:
     best = found[0]
     reporter.notify(
         f"{len(found)} settings tried; the best so far: {best.trial.name} ({best.loss:.4f})"
     )
 
 
-def _show(found: Sequence[SearchTrial], title: str) -> None:
-    from trilith.cli.compare import show
-    from trilith.tools.compare.findings import findings
+def _print_trials(found: Sequence[SearchTrial], title: str) -> None:
+    from trilith.cli.compare import print_comparison
+    from trilith.tools.compare.findings import rank_trials
 
     whole = [trial.trial for trial in found if trial.trial.stopped_with is None]
-    compared = findings(whole[:_SHOWN])
+    compared = rank_trials(whole[:_SHOWN])
     if compared is not None:
-        show(title, whole, compared)
+        print_comparison(title, whole, compared)
 
 
-def _write(job_file: Path, target: Path, found: Sequence[SearchTrial]) -> None:
+def _write_tuned_job(job_file: Path, target: Path, found: Sequence[SearchTrial]) -> None:
     from trilith.job import load_job
-    from trilith.tools.compare.job_text import text_with
+    from trilith.tools.compare.job_text import apply_changes_to_text
 
     best = found[0]
     if not best.changes:
         typer.echo("no trial beat the original settings; no job file was written")
         return
     heading = f"{job_file.name} as tuned by trilith tune: log loss {best.loss:.4f}"
-    text = text_with(job_file.read_text(encoding="utf-8"), best.changes, heading)
+    text = apply_changes_to_text(job_file.read_text(encoding="utf-8"), best.changes, heading)
     write_output(target, text)
     load_job(target)
     typer.echo(f"job file: {target}")

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.options import Plain, Quiet
-from trilith.cli.run_setup import exit_if_compiling, unless_stopped
+from trilith.cli.run_setup import exit_if_compiling, run_unless_stopped
 
 if TYPE_CHECKING:
     from trilith.base.jit.kernel_folder import WritableKernelFolder
@@ -65,7 +65,7 @@ def warm_up(
     """
     from trilith.base.clock import SystemClock
     from trilith.base.jit.kernel_folder import VARIABLE
-    from trilith.cli.reporter import reporting
+    from trilith.cli.reporter import open_reporter
     from trilith.cli.signals import StopOnSignal
 
     clock = SystemClock()
@@ -73,21 +73,21 @@ def warm_up(
     # Otherwise kernels found in that folder would not be compiled.
     os.environ.pop(VARIABLE, None)
     with (
-        exit_codes(_NAME, as_json=as_json),
+        exit_on_error(_NAME, as_json=as_json),
         StopOnSignal() as signals,
         exit_if_compiling(_NAME, signals, is_done=False),
-        reporting(_NAME, plain=plain, quiet=quiet) as reporter,
+        open_reporter(_NAME, plain=plain, quiet=quiet) as reporter,
         ExitStack() as stack,
     ):
-        folder = None if out is None else _filling(out, stack, native=native)
-        reporter.step("checking the kernels")
-        unless_stopped(lambda: _compile(job_file, folder), signals.stop)
-        _report(folder, clock.monotonic_s() - began_s, as_json=as_json)
+        folder = None if out is None else _prepare_kernel_folder(out, stack, native=native)
+        reporter.show_step("checking the kernels")
+        run_unless_stopped(lambda: _compile_kernels(job_file, folder), signals.stop)
+        _print_summary(folder, clock.monotonic_s() - began_s, as_json=as_json)
 
 
-def _filling(out: Path, stack: ExitStack, *, native: bool) -> WritableKernelFolder:
+def _prepare_kernel_folder(out: Path, stack: ExitStack, *, native: bool) -> WritableKernelFolder:
     """Prepare the output folder and set numba's target CPU. Call this before importing numba."""
-    from trilith.base.jit.kernel_folder import WritableKernelFolder, fill
+    from trilith.base.jit.kernel_folder import WritableKernelFolder, use_writable_folder
     from trilith.base.jit.kernel_target import native_target, portable_target
 
     target = native_target() if native else portable_target()
@@ -104,20 +104,20 @@ def _filling(out: Path, stack: ExitStack, *, native: bool) -> WritableKernelFold
             NUMBA_CACHE_DIR=stack.enter_context(TemporaryDirectory(prefix="trilith-")),
         )
     folder = WritableKernelFolder(out.absolute(), target)
-    fill(folder)
+    use_writable_folder(folder)
     return folder
 
 
-def _compile(job_file: Path | None, folder: WritableKernelFolder | None) -> None:
+def _compile_kernels(job_file: Path | None, folder: WritableKernelFolder | None) -> None:
     from trilith.job.ahead.compiling import compile_ahead
-    from trilith.job.ahead.standalone_plan import standalone_plan_of
+    from trilith.job.ahead.standalone_plan import load_standalone_plan
 
-    compile_ahead(None if job_file is None else standalone_plan_of(job_file))
+    compile_ahead(None if job_file is None else load_standalone_plan(job_file))
     if folder is not None:
         folder.save()
 
 
-def _report(folder: WritableKernelFolder | None, took_s: float, *, as_json: bool) -> None:
+def _print_summary(folder: WritableKernelFolder | None, took_s: float, *, as_json: bool) -> None:
     found: dict[str, object] = dict.fromkeys(("folder", "target", "kernels", "added", "bytes"))
     reported = f"kernels are in this machine's cache, after {took_s:.0f} s"
     if folder is not None:

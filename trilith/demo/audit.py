@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import COUNTER, NOT, SHOWN, counted_as
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.fids import fid
+from trilith.ingest.stream.events import COUNTER, NOT, SHOWN, counting_mask
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.fids import make_fid
 from trilith.ps.optimizers import BASE_RATE, RunningMean
 from trilith.ps.state.counters import total_counts
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -44,7 +44,7 @@ class Audit:
     users_admitted: int
 
 
-def audit(plan: Plan, examples: Path) -> Audit | None:
+def audit_checkpoint(plan: Plan, examples: Path) -> Audit | None:
     """Compare the newest checkpoint with the log in the folder `examples`.
 
     Returns None if there is no checkpoint, or if an operator made the job skip records.
@@ -57,23 +57,23 @@ def audit(plan: Plan, examples: Path) -> Audit | None:
     if manifest is None or manifest.skips:
         return None
     [shard] = restore_shards(location, manifest, plan.shards)
-    named = {feature.name: feature for feature in features.with_fids}
+    named = {feature.name: feature for feature in features.fid_features}
     users, views = _count_ids(examples, manifest.positions)
     slot, rows = named["item"].slot, shard.table(features.statistics.table).export()
     of_items = rows.fids >> np.uint64(48) == slot
     counted = total_counts(features.statistics.rule, rows.weights[of_items])[:, -1, 0]
     differences = Counter(dict(zip(rows.fids[of_items].tolist(), counted.tolist(), strict=True)))
-    differences.subtract({fid(slot, item): count for item, count in views.items()})
+    differences.subtract({make_fid(slot, item): count for item, count in views.items()})
     return Audit(
         examples_logged=users.total(),
-        examples_applied=_labels_counted(shard),
+        examples_applied=_counted_label_total(shard),
         views_miscounted=sum(map(abs, differences.values())),
         users_seen=len(users),
         users_admitted=shard.table(named["user"].table).counter().rows_admitted,
     )
 
 
-def _labels_counted(shard: Shard) -> int | None:
+def _counted_label_total(shard: Shard) -> int | None:
     [mean] = [variable.optimizer for variable in shard.spec.dense if variable.name == BASE_RATE]
     count = int(shard.pull_dense()[BASE_RATE][0])
     return count if isinstance(mean, RunningMean) and count < mean.horizon else None
@@ -87,7 +87,7 @@ def _count_ids(examples: Path, ends: Positions) -> tuple[Counter[int], Counter[i
         for chunk in source.read(partition, 0):
             is_due = chunk.offsets < ends.get(partition, 0)
             for counts, column, kind in ((users, "user", NOT), (views, "item", SHOWN)):
-                if (rows := is_due & counted_as(chunk.columns, kind)).any():
-                    ids = numbers_of(chunk.columns.column(column)).values[rows]
+                if (rows := is_due & counting_mask(chunk.columns, kind)).any():
+                    ids = parse_numbers(chunk.columns.column(column)).values[rows]
                     counts.update(ids.astype(np.int64).tolist())
     return users, views

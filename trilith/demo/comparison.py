@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.numbers import parse_numbers
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.spec import MetricsSpec
 
@@ -24,7 +24,7 @@ _SPEC = MetricsSpec(window_s=None, frozen_s=None)
 
 
 @dataclass(frozen=True, slots=True)
-class Second:
+class SecondMetrics:
     """The metrics of one second of the run, which ends at `at_s`."""
 
     at_s: float
@@ -32,7 +32,7 @@ class Second:
     oracle: ProgressiveMetrics
 
     @property
-    def examples(self) -> int:
+    def example_count(self) -> int:
         return self.model.totals().examples
 
 
@@ -43,7 +43,7 @@ class Comparison:
     """
 
     def __init__(self, clock: Clock, taste: ClickModel) -> None:
-        self.seconds: list[Second] = []
+        self.seconds: list[SecondMetrics] = []
         self._clock = clock
         self._taste = taste
         self.start()
@@ -58,34 +58,34 @@ class Comparison:
         number = int(self._clock.monotonic_s() - self._started_s)
         if not self.seconds or self.seconds[-1].at_s < number + 1:
             self.seconds.append(
-                Second(number + 1.0, ProgressiveMetrics(_SPEC), ProgressiveMetrics(_SPEC))
+                SecondMetrics(number + 1.0, ProgressiveMetrics(_SPEC), ProgressiveMetrics(_SPEC))
             )
         users, items, positions = (
-            numbers_of(records.columns.column(name)).values.astype(np.int64)
+            parse_numbers(records.columns.column(name)).values.astype(np.int64)
             for name in ("user", "item", "position")
         )
         truth = self._taste.probability(users, items, batch.event_ts_us).astype(np.float32)
-        truth *= self._taste.attention(positions)
+        truth *= self._taste.notice_probability(positions)
         now = self.seconds[-1]
         now.model.update(probabilities, batch.labels, batch.event_ts_us)
         now.oracle.update(truth, batch.labels, batch.event_ts_us)
 
-    def totals(self) -> Second:
-        return merged(self.seconds)
+    def totals(self) -> SecondMetrics:
+        return merge_seconds(self.seconds)
 
-    def last_quarter(self) -> Second:
+    def last_quarter(self) -> SecondMetrics:
         """Return the metrics over the most recent quarter of the examples, rounded up to whole seconds."""
-        wanted = sum(second.examples for second in self.seconds) / 4
+        wanted = sum(second.example_count for second in self.seconds) / 4
         first = len(self.seconds)
         found = 0
         while first > 0 and found < wanted:
             first -= 1
-            found += self.seconds[first].examples
-        return merged(self.seconds[first:])
+            found += self.seconds[first].example_count
+        return merge_seconds(self.seconds[first:])
 
 
-def merged(seconds: Sequence[Second]) -> Second:
-    together = Second(
+def merge_seconds(seconds: Sequence[SecondMetrics]) -> SecondMetrics:
+    together = SecondMetrics(
         seconds[-1].at_s if seconds else 0.0, ProgressiveMetrics(_SPEC), ProgressiveMetrics(_SPEC)
     )
     for second in seconds:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 RANKINGS = ("live", "frozen", "random", "oracle")
 
 
-class Frozen(NamedTuple):
+class FrozenCopy(NamedTuple):
     """A copy of the model, taken `at_s` seconds into the run."""
 
     model: Model
@@ -32,22 +32,24 @@ class Earnings:
     clicks: dict[str, F64]
     frozen_s: float
 
-    def since_freeze(self, ranking: str) -> float:
+    def clicks_since_freeze(self, ranking: str) -> float:
         """Return a ranking's expected clicks per request since the copy was taken."""
         return float(self.clicks[ranking][self.at_s >= self.frozen_s].mean())
 
 
-def earnings(visits: Sequence[Visit], taste: ClickModel, frozen: Frozen | None) -> Earnings | None:
+def earnings(
+    visits: Sequence[Visit], taste: ClickModel, frozen: FrozenCopy | None
+) -> Earnings | None:
     """Score each ranking with the true click probabilities. Returns None if no visit followed the freeze."""
     if frozen is None or not visits or visits[-1].at_s < frozen.at_s:
         return None
     at_s, times_us, users, items, shown = map(np.array, zip(*visits, strict=True))
-    is_later, attention = at_s >= frozen.at_s, taste.attention(np.arange(shown.shape[1]))
+    is_later, attention = at_s >= frozen.at_s, taste.notice_probability(np.arange(shown.shape[1]))
     requests = np.repeat(np.arange(len(users)), items.shape[1])
     # Freeze the copy's event time too, or its statistics would decay to values that it never trained on.
     others = {"request_id": requests, "event_ts_us": np.full(items.size, times_us[is_later][0])}
     scores = frozen.model.predict(
-        taste.context(users[requests]) | taste.attributes(items.ravel()) | others
+        taste.user_features(users[requests]) | taste.item_features(items.ravel()) | others
     )
     truth = taste.probability(users[:, None], items, times_us[:, None])
     by_copy = np.argsort(-scores.reshape(items.shape))[:, : len(attention)]

@@ -22,23 +22,23 @@ NEXT_STEPS = (
 _TOO_SHORT = "the run was too short; try --seconds 10"
 
 
-def findings(summary: Mapping[str, Number]) -> tuple[Tile, ...]:
+def finding_tiles(summary: Mapping[str, Number]) -> tuple[Tile, ...]:
     """Describe the clicks earned, frequency filtering, expiry, sync, recovery and the exactly-once check."""
     return (
-        _earnings(summary),
-        _filtering(summary),
+        _earnings_tile(summary),
+        _filtering_tile(summary),
         Tile(
             "Expiry",
             f"{summary['rows_expired']:,} expired",
             f"{summary['rows']:,} of {summary['rows_admitted']:,} embeddings are still in use",
         ),
-        _sync(summary),
-        _recovery(summary),
-        exactly_once(summary),
+        _sync_tile(summary),
+        _recovery_tile(summary),
+        exactly_once_tile(summary),
     )
 
 
-def _earnings(summary: Mapping[str, Number]) -> Tile:
+def _earnings_tile(summary: Mapping[str, Number]) -> Tile:
     live, frozen, random, oracle = (summary[f"{name}_clicks_per_request"] for name in RANKINGS)
     if not (live and frozen and random and oracle):
         return Tile("Clicks earned", "not measured", _TOO_SHORT)
@@ -50,7 +50,7 @@ def _earnings(summary: Mapping[str, Number]) -> Tile:
     )
 
 
-def _filtering(summary: Mapping[str, Number]) -> Tile:
+def _filtering_tile(summary: Mapping[str, Number]) -> Tile:
     name, seen = "Frequency filter", summary["user_ids_seen"]
     if not seen:
         return Tile(name, "not measured", _TOO_SHORT)
@@ -61,7 +61,7 @@ def _filtering(summary: Mapping[str, Number]) -> Tile:
     )
 
 
-def _sync(summary: Mapping[str, Number]) -> Tile:
+def _sync_tile(summary: Mapping[str, Number]) -> Tile:
     rows, size = summary["rows_per_sync"], summary["bytes_per_sync"]
     if rows is None or size is None:
         return Tile("Sync", "not measured", _TOO_SHORT)
@@ -69,11 +69,11 @@ def _sync(summary: Mapping[str, Number]) -> Tile:
         "Sync",
         f"{summary['syncs']:,} versions",
         f"{rows:,.0f} changed rows and {size / 1e3:,.1f} kB each; updates were served after "
-        f"{formatting.seconds(summary['staleness_p99_s'])} (p99)",
+        f"{formatting.format_seconds(summary['staleness_p99_s'])} (p99)",
     )
 
 
-def _recovery(summary: Mapping[str, Number]) -> Tile:
+def _recovery_tile(summary: Mapping[str, Number]) -> Tile:
     name, errors = "Killed shard", summary["predict_errors"]
     if summary["outage_s"] is None:
         return Tile(name, "not measured", _TOO_SHORT)
@@ -87,7 +87,7 @@ def _recovery(summary: Mapping[str, Number]) -> Tile:
     )
 
 
-def exactly_once(summary: Mapping[str, Number]) -> Tile:
+def exactly_once_tile(summary: Mapping[str, Number]) -> Tile:
     """Describe whether the shard's counters match the event log."""
     name, logged, applied = "Exactly once", summary["examples_logged"], summary["examples_applied"]
     miscounted = summary["views_miscounted"]

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -61,6 +61,6 @@ train:
 
 
 def demo_plan(folder: Path) -> Plan:
-    plan = resolve(parse_job(JOB_TEXT, file="the demo's job file", folder=folder), follow=True)
+    plan = resolve_plan(parse_job(JOB_TEXT, file="the demo's job file", folder=folder), follow=True)
     # Served scores assume the first position. Like the oracle, the metrics must use the actual position.
     return replace(plan, examples=replace(plan.examples, served=None))

@@ -38,13 +38,13 @@ class DemoLoop(Loop):
     """A Loop that also exposes its sync traffic and can kill its first shard."""
 
     @property
-    def synced(self) -> SyncTotals:
+    def sync_totals(self) -> SyncTotals:
         """The model updates that the first replica has applied."""
         return self._run.fleet.replica_processes[0].replica.synced
 
     def has_unsaved_examples(self) -> bool:
         """Return whether the shard has a checkpoint, and has trained on more records since."""
-        return 0 < self._saved() < self._applied()
+        return 0 < self._saved_count() < self._applied_record_count()
 
     def kill_shard(
         self,
@@ -65,10 +65,10 @@ class DemoLoop(Loop):
         killed_s = clock.monotonic_s()
         had = sum(instance.kill().values())
         stop.wait(down_s)
-        lost = had - self._saved()  # no checkpoint can be taken while the shard is down
+        lost = had - self._saved_count()  # no checkpoint can be taken while the shard is down
         self._run.fleet.restart(instance)
-        while self._applied() < had:
-            self._check()
+        while self._applied_record_count() < had:
+            self._raise_if_failed()
             if clock.monotonic_s() > killed_s + _RECOVERY_S:
                 raise RunError(f"shard 0 did not recover within {_RECOVERY_S:g} s")
             if stop.wait(_POLL_S):
@@ -76,14 +76,14 @@ class DemoLoop(Loop):
         notify(f"shard 0 has recovered, and replayed the {lost:,} records that it had lost")
         return Outage(killed_s - began_s, clock.monotonic_s() - began_s, lost)
 
-    def _applied(self) -> int:
+    def _applied_record_count(self) -> int:
         """Return the number of records that the shard's leader has applied, or -1 if there is no leader."""
-        led = self._run.coordinator.job.leaders.of(0)
+        led = self._run.coordinator.job.leaders.leader_of(0)
         try:
             return sum(led.instance.port.hello().positions.values()) if led and led.is_up else -1
         except PsError:
             return -1
 
-    def _saved(self) -> int:
+    def _saved_count(self) -> int:
         newest = self._run.coordinator.job.store.newest
         return 0 if newest is None else sum(newest.positions.values())

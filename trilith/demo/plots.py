@@ -11,7 +11,7 @@ import numpy as np
 from trilith.demo.earnings import RANKINGS, Earnings
 from trilith.demo.site import SHOWN
 from trilith.demo.summary import percentile
-from trilith.tools.report.charts import Band, Level, LineChart, Series, latency_chart
+from trilith.tools.report.charts import LineChart, ReferenceLine, Series, ShadedBand, latency_chart
 from trilith.tools.report.page import Plot
 from trilith.tools.report.run_plots import SINCE_START, freshness_plot, rows_plot, speed_plot
 
@@ -55,11 +55,11 @@ def _earnings_plot(found: Earnings) -> Plot:
         Series(name, means(found.at_s), means(found.clicks[name]), color, dashed=name != "live")
         for color, name in enumerate(RANKINGS)
     )
-    bands = (Band(found.frozen_s, lines[0].xs[-1], "after the freeze"),)
+    bands = (ShadedBand(found.frozen_s, lines[0].xs[-1], "after the freeze"),)
     chart = LineChart(
         "Clicks earned", SINCE_START, "clicks per request", lines, "{:.2f}", bands=bands
     )
-    return Plot.of(
+    return Plot.from_chart(
         "Clicks earned",
         "Expected clicks of the served slates (live), and of other rankings of the same candidates. The frozen "
         "copy of the model no longer trains, so it misses new items and trends. The summary covers the shaded time.",
@@ -72,7 +72,7 @@ def _recovery_plot(seen: DemoResult) -> Plot:
     responses = np.searchsorted([response.at_s for response in seen.answers], times)
     served = Series("impressions served", times, (responses * SHOWN).tolist(), 1)
     trained = Series("examples trained on", times, [sample.examples for sample in seen.history], 0)
-    return Plot.of(
+    return Plot.from_chart(
         "Recovery from a killed shard",
         "While the shard is down (shaded), the replicas keep serving and training pauses. Training then catches "
         "up. It always trails serving, because an impression waits for its click.",
@@ -82,7 +82,7 @@ def _recovery_plot(seen: DemoResult) -> Plot:
             "total",
             (served, trained),
             from_zero=True,
-            bands=_outage(seen),
+            bands=_outage_band(seen),
         ),
         legend=(served, trained),
     )
@@ -95,7 +95,7 @@ def _sync_plot(seen: DemoResult) -> Plot:
         if after.updates > before.updates
     ]
     size = Series("kB per sync", [at_s for at_s, _ in steps], [kb for _, kb in steps], 0)
-    return Plot.of(
+    return Plot.from_chart(
         "Sync",
         "Size of the model updates that a replica applies. Each update holds only the rows that changed.",
         LineChart(
@@ -105,14 +105,14 @@ def _sync_plot(seen: DemoResult) -> Plot:
             (size,),
             "{:.1f} kB",
             from_zero=True,
-            bands=_outage(seen),
+            bands=_outage_band(seen),
         ),
     )
 
 
-def _outage(seen: DemoResult) -> tuple[Band, ...]:
+def _outage_band(seen: DemoResult) -> tuple[ShadedBand, ...]:
     outage = seen.outage
-    return () if outage is None else (Band(outage.killed_s, outage.recovered_s, ""),)
+    return () if outage is None else (ShadedBand(outage.killed_s, outage.recovered_s, ""),)
 
 
 def _auc_plot(seen: DemoResult) -> Plot:
@@ -121,18 +121,23 @@ def _auc_plot(seen: DemoResult) -> Plot:
         "click probability, so no model can beat it for long."
     )
     chart = _against_oracle(seen, "auc", "AUC", "AUC")
-    return Plot.of("Progressive AUC against the oracle's", caption, chart, legend=chart.series)
+    return Plot.from_chart(
+        "Progressive AUC against the oracle's", caption, chart, legend=chart.series
+    )
 
 
 def _log_loss_plot(seen: DemoResult) -> Plot:
     caption = "Mean over each second's examples, natural logarithm; lower is better."
     chart = _against_oracle(seen, "log_loss", "Log loss", "log loss")
-    return Plot.of("Progressive log loss", caption, chart, legend=chart.series)
+    return Plot.from_chart("Progressive log loss", caption, chart, legend=chart.series)
 
 
 def _against_oracle(seen: DemoResult, metric: str, name: str, y_label: str) -> LineChart:
-    label, lines = f"{name} by second, of the model and the oracle", _by_second(seen, metric)
-    return LineChart(label, SINCE_START, y_label, lines, "{:.4f}", bands=_last_quarter(seen))
+    label, lines = (
+        f"{name} by second, of the model and the oracle",
+        _per_second_series(seen, metric),
+    )
+    return LineChart(label, SINCE_START, y_label, lines, "{:.4f}", bands=_last_quarter_band(seen))
 
 
 def _staleness_plot(seen: DemoResult) -> Plot:
@@ -140,9 +145,9 @@ def _staleness_plot(seen: DemoResult) -> Plot:
     times = [progress.elapsed_s for progress in known]
     p50 = Series("p50", times, [progress.staleness_p50_s for progress in known], 0)
     p99 = Series("p99", times, [progress.staleness_p99_s for progress in known], 1)
-    seconds, oldest = _by_whole_second(seen.answers, lambda some: max(a.staleness_s for a in some))
+    seconds, oldest = _group_by_second(seen.answers, lambda some: max(a.staleness_s for a in some))
     responded = Series("oldest weights served", seconds, oldest, 2, dashed=True)
-    return Plot.of(
+    return Plot.from_chart(
         "Staleness",
         "Time from reading an example to serving its update (p50 and p99 over both replicas' recent "
         "updates), and the age of the oldest weights served in each second.",
@@ -153,8 +158,8 @@ def _staleness_plot(seen: DemoResult) -> Plot:
             (responded, p50, p99),
             "{:.2f} s",
             from_zero=True,
-            bands=_outage(seen),
-            levels=(Level(STALENESS_BAR_S, f"at most {STALENESS_BAR_S:g} s at p99"),),
+            bands=_outage_band(seen),
+            levels=(ReferenceLine(STALENESS_BAR_S, f"at most {STALENESS_BAR_S:g} s at p99"),),
         ),
     )
 
@@ -174,12 +179,12 @@ def _latency_plot(answers: Sequence[TimedResponse]) -> Plot:
 
 
 def _latency_over_time_plot(answers: Sequence[TimedResponse]) -> Plot:
-    def of(percent: float) -> Callable[[Sequence[TimedResponse]], float]:
+    def percentile_function(percent: float) -> Callable[[Sequence[TimedResponse]], float]:
         return lambda some: float(np.percentile([a.latency_ms for a in some], percent))
 
-    seconds, middle = _by_whole_second(answers, of(50))
-    _, slow = _by_whole_second(answers, of(95))
-    return Plot.of(
+    seconds, middle = _group_by_second(answers, percentile_function(50))
+    _, slow = _group_by_second(answers, percentile_function(95))
+    return Plot.from_chart(
         "Predict latency over time",
         "The median and the 95th percentile of each second.",
         LineChart(
@@ -194,8 +199,8 @@ def _latency_over_time_plot(answers: Sequence[TimedResponse]) -> Plot:
 
 
 def _calibration_plot(seen: DemoResult) -> Plot:
-    oracle, model = _by_second(seen, "calibration")
-    return Plot.of(
+    oracle, model = _per_second_series(seen, "calibration")
+    return Plot.from_chart(
         "Calibration",
         "Sum of predictions divided by clicks in each second. 1 is perfect; noise affects the oracle too.",
         LineChart(
@@ -204,37 +209,37 @@ def _calibration_plot(seen: DemoResult) -> Plot:
             "predictions / clicks",
             (oracle, model),
             "{:.3f}",
-            levels=(Level(1.0, ""),),
+            levels=(ReferenceLine(1.0, ""),),
         ),
         legend=(oracle, model),
     )
 
 
-def _by_second(seen: DemoResult, metric: str) -> tuple[Series, Series]:
+def _per_second_series(seen: DemoResult, metric: str) -> tuple[Series, Series]:
     """Return the oracle's and the model's values of a MetricSummary attribute."""
-    most = max((second.examples for second in seen.comparison.seconds), default=0)
-    seconds = [second for second in seen.comparison.seconds if second.examples >= _THIN * most]
+    most = max((second.example_count for second in seen.comparison.seconds), default=0)
+    seconds = [second for second in seen.comparison.seconds if second.example_count >= _THIN * most]
     times = [second.at_s for second in seconds]
     oracle = [getattr(second.oracle.totals(), metric) for second in seconds]
     model = [getattr(second.model.totals(), metric) for second in seconds]
     return Series("oracle", times, oracle, 1, dashed=True), Series("model", times, model, 0)
 
 
-def _last_quarter(seen: DemoResult) -> tuple[Band, ...]:
+def _last_quarter_band(seen: DemoResult) -> tuple[ShadedBand, ...]:
     """Return the time range that the summary's last_quarter_auc covers."""
     seconds = seen.comparison.seconds
     if not seconds:
         return ()
-    wanted = seen.comparison.last_quarter().examples
+    wanted = seen.comparison.last_quarter().example_count
     found = 0
     for second in reversed(seconds):
-        found += second.examples
+        found += second.example_count
         if found >= wanted:
-            return (Band(second.at_s - 1.0, seconds[-1].at_s, "last quarter"),)
+            return (ShadedBand(second.at_s - 1.0, seconds[-1].at_s, "last quarter"),)
     return ()
 
 
-def _by_whole_second(
+def _group_by_second(
     answers: Sequence[TimedResponse], of: Callable[[Sequence[TimedResponse]], float]
 ) -> tuple[list[float], list[float]]:
     """Group responses by second, and return each second's end time and `of(responses)` for that second."""

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.api.loading import load
-from trilith.demo.audit import audit
+from trilith.demo.audit import audit_checkpoint
 from trilith.demo.comparison import Comparison
-from trilith.demo.earnings import Earnings, Frozen, earnings
+from trilith.demo.earnings import Earnings, FrozenCopy, earnings
 from trilith.demo.loop import DemoLoop
 from trilith.demo.site import ClickModel, Site
 
@@ -81,12 +81,14 @@ def run_demo(
     started: list[DemoLoop] = []
     outage = frozen = None
 
-    def record(progress: RunProgress) -> None:
+    def record_progress(progress: RunProgress) -> None:
         history.append(progress)
-        syncs.extend((progress.elapsed_s, loop.synced) for loop in started)
+        syncs.extend((progress.elapsed_s, loop.sync_totals) for loop in started)
         on_progress(progress)
 
-    with DemoLoop(plan, on_progress=record, on_batch=comparison.observe, say=notify) as loop:
+    with DemoLoop(
+        plan, on_progress=record_progress, on_batch=comparison.observe, say=notify
+    ) as loop:
         started.append(loop)
         on_start(loop)
         comparison.start()
@@ -105,7 +107,7 @@ def run_demo(
                     )
                 # The frozen ranking uses the model of a checkpoint from a third of the way into the run.
                 if outage and not frozen and (at_s := clock.monotonic_s() - began_s) > seconds / 3:
-                    frozen = Frozen(load(folder / "store"), at_s)
+                    frozen = FrozenCopy(load(folder / "store"), at_s)
         finally:
             site.stop()
         metrics, latest = loop.metrics, loop.progress
@@ -121,6 +123,6 @@ def run_demo(
         clicks=site.clicks,
         syncs=tuple(syncs),
         outage=outage,
-        audit=audit(plan, folder / "events" / "examples"),
+        audit=audit_checkpoint(plan, folder / "events" / "examples"),
         earnings=earnings(site.visits, taste, frozen),
     )

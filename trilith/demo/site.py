@@ -48,46 +48,46 @@ class ClickModel:
 
     def item_at(self, places: I64, now_us: int) -> I64:
         """Return the IDs of the items now at these catalog positions, int64[n]. Replacements are staggered."""
-        age = now_us / 1e6 / self.life_s + self._draw(places, 1)
+        age = now_us / 1e6 / self.life_s + self._hash_uniform(places, 1)
         return places + _GENERATION * (np.floor(age).astype(np.int64) % 1_000_000)
 
     def segment(self, users: I64) -> I64:
-        return (self._draw(users, 2) ** 2 * _SEGMENTS).astype(np.int64)
+        return (self._hash_uniform(users, 2) ** 2 * _SEGMENTS).astype(np.int64)
 
     def category(self, items: I64) -> I64:
-        return (self._draw(items, 3) * _CATEGORIES).astype(np.int64)
+        return (self._hash_uniform(items, 3) * _CATEGORIES).astype(np.int64)
 
     def price(self, items: I64) -> F64:
-        price: F64 = np.exp(2.0 + self._bell(items, 4)).round(2)
+        price: F64 = np.exp(2.0 + self._hash_normal(items, 4)).round(2)
         return price
 
-    def context(self, users: I64) -> dict[str, Any]:
+    def user_features(self, users: I64) -> dict[str, Any]:
         """Return the feature columns of these users."""
         return {"user": users, "segment": self.segment(users), "device": users % _DEVICES}
 
-    def attributes(self, items: I64) -> dict[str, Any]:
+    def item_features(self, items: I64) -> dict[str, Any]:
         """Return the feature columns of these items."""
         return {"item": items, "category": self.category(items), "price": self.price(items)}
 
-    def attention(self, positions: I64) -> F64:
+    def notice_probability(self, positions: I64) -> F64:
         """Return the probability that a visitor notices each position, counted from 0."""
         return (positions.astype(np.float64) + 1) ** -self.position_bias
 
     def probability(self, users: I64, items: I64, at_us: I64) -> F64:
         """Return the true click probabilities of noticed items. All arguments are int64[n]."""
         pair = self.segment(users) * _CATEGORIES + self.category(items)
-        phase = at_us / 1e6 / self.drift_s + self._draw(items, 5)
+        phase = at_us / 1e6 / self.drift_s + self._hash_uniform(items, 5)
         logit = (
             -1.8
-            + 0.2 * self._bell(users, 6)
-            + 0.8 * self._bell(items, 7)
-            + 0.8 * self._bell(pair, 8)
+            + 0.2 * self._hash_normal(users, 6)
+            + 0.8 * self._hash_normal(items, 7)
+            + 0.8 * self._hash_normal(pair, 8)
             + 0.6 * np.sin(2 * np.pi * phase)
             - 0.3 * (np.log(self.price(items)) - 2.0)
         )
         return 1.0 / (1.0 + np.exp(-logit))
 
-    def _draw(self, ids: I64, salt: int) -> F64:
+    def _hash_uniform(self, ids: I64, salt: int) -> F64:
         """Hash (seed, ID, salt) to a uniform value in [0, 1) with splitmix64 (Steele et al. 2014)."""
         bits = ids.astype(np.uint64) + np.uint64((self.seed << 8 | salt) * _GOLDEN % 2**64)
         bits = (bits ^ (bits >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
@@ -95,9 +95,9 @@ class ClickModel:
         top: F64 = ((bits ^ (bits >> np.uint64(31))) >> np.uint64(11)).astype(np.float64)
         return top / 2.0**53
 
-    def _bell(self, ids: I64, salt: int) -> F64:
+    def _hash_normal(self, ids: I64, salt: int) -> F64:
         """Hash IDs to approximately standard normal values."""
-        drawn: F64 = np.sum([self._draw(ids, 100 * salt + i) for i in range(3)], axis=0)
+        drawn: F64 = np.sum([self._hash_uniform(ids, 100 * salt + i) for i in range(3)], axis=0)
         return (drawn - 1.5) * 2.0
 
 
@@ -163,7 +163,7 @@ class Site:
         # A heap of future clicks: (time, request ID, item).
         self._coming: list[tuple[int, str, int]] = []
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="site", daemon=True)
+        self._thread = threading.Thread(target=self._visitor_loop, name="site", daemon=True)
 
     def start(self) -> None:
         self._began_s = self._clock.monotonic_s()
@@ -175,7 +175,7 @@ class Site:
         if self._thread.is_alive():
             self._thread.join()
 
-    def _run(self) -> None:
+    def _visitor_loop(self) -> None:
         due_s = self._clock.monotonic_s()
         while not self._stop.wait(max(0.0, due_s - self._clock.monotonic_s())):
             # A slow response delays the next visitor, and missed visits are dropped.
@@ -186,19 +186,19 @@ class Site:
             # On a busy machine, the demo may end late. The server rejects events from the future.
             now_us = min(now_us, self._clock.now_us())
             try:
-                self._visit(now_us)
-                self._click(now_us)
+                self._simulate_visit(now_us)
+                self._send_due_clicks(now_us)
             except (PredictError, SinkError) as error:
                 self.errors[type(error).__name__] += 1
 
-    def _visit(self, now_us: int) -> None:
+    def _simulate_visit(self, now_us: int) -> None:
         user = np.array([int(self._rng.pareto(1.0) * 20) % _USERS])
         if self._rng.uniform() < self._one_time_share:
             user[0] = next(self._one_time_users)
         places = self._rng.choice(_PLACES, _CANDIDATES, replace=False)
         items = self._taste.item_at(places, now_us)
-        context = {name: int(values[0]) for name, values in self._taste.context(user).items()}
-        columns = self._taste.attributes(items)
+        context = {name: int(values[0]) for name, values in self._taste.user_features(user).items()}
+        columns = self._taste.item_features(items)
         rows = zip(*(column.tolist() for column in columns.values()), strict=True)
         requested = [dict(zip(columns, row, strict=True)) for row in rows]
         began_s = self._clock.monotonic_s()
@@ -217,13 +217,13 @@ class Site:
             self.visits, self._stride = self.visits[1::2], 2 * self._stride
         best = items[shown]
         liked = self._taste.probability(np.repeat(user, len(best)), best, np.array([now_us]))
-        liked *= self._taste.attention(np.arange(len(best)))
+        liked *= self._taste.notice_probability(np.arange(len(best)))
         self.shown += len(best)
         for item in best[self._rng.uniform(size=len(best)) < liked].tolist():
             delay_us = round(self._rng.exponential(self._delay_us))
             heapq.heappush(self._coming, (now_us + delay_us, response.request_id, item))
 
-    def _click(self, now_us: int) -> None:
+    def _send_due_clicks(self, now_us: int) -> None:
         while self._coming and self._coming[0][0] <= now_us:
             at_us, request_id, item = heapq.heappop(self._coming)
             self.clicks += 1

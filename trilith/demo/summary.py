@@ -53,22 +53,22 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
         "quarantined": sum(final.quarantined.values()),
         "batches_dropped": final.batches_dropped,
         "elapsed_s": final.elapsed_s,
-        **_earnings(seen),
-        **_sync(seen),
-        **_outage(seen),
-        **_audit(seen),
+        **_earnings_metrics(seen),
+        **_sync_metrics(seen),
+        **_outage_metrics(seen),
+        **_audit_metrics(seen),
     }
 
 
-def _earnings(seen: DemoResult) -> dict[str, Number]:
+def _earnings_metrics(seen: DemoResult) -> dict[str, Number]:
     found = seen.earnings
     return {"frozen_at_s": found.frozen_s if found else None} | {
-        f"{name}_clicks_per_request": found.since_freeze(name) if found else None
+        f"{name}_clicks_per_request": found.clicks_since_freeze(name) if found else None
         for name in RANKINGS
     }
 
 
-def _sync(seen: DemoResult) -> dict[str, Number]:
+def _sync_metrics(seen: DemoResult) -> dict[str, Number]:
     totals = seen.syncs[-1][1] if seen.syncs else SyncTotals()
     return {
         "syncs": totals.updates,
@@ -77,7 +77,7 @@ def _sync(seen: DemoResult) -> dict[str, Number]:
     }
 
 
-def _outage(seen: DemoResult) -> dict[str, Number]:
+def _outage_metrics(seen: DemoResult) -> dict[str, Number]:
     outage = seen.outage
     if outage is None:
         return dict.fromkeys(("outage_s", "outage_requests", "records_replayed"))
@@ -90,7 +90,7 @@ def _outage(seen: DemoResult) -> dict[str, Number]:
     }
 
 
-def _audit(seen: DemoResult) -> dict[str, Number]:
+def _audit_metrics(seen: DemoResult) -> dict[str, Number]:
     found = seen.audit
     return {
         "user_ids_seen": None if found is None else found.users_seen,

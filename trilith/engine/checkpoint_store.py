@@ -8,20 +8,20 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoCheckpointError, StoreError, StoreUnavailableError
-from trilith.base.redaction import printable_url
-from trilith.engine.warm_start import write_start
+from trilith.base.redaction import redact_url
+from trilith.engine.warm_start import write_warm_start
 from trilith.ps.block.block import Cursor
 from trilith.ps.status import StoreStatus
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.definition import Definition, write_definition
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer
 from trilith.ps.store.serving_record import read_serving_record, write_serving_record
-from trilith.ps.store.tasks import run_in_place
+from trilith.ps.store.tasks import run_tasks_serially
 from trilith.ps.store.writer import StoreWriter
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ _TIMEOUT_S = 10.0
 class CheckpointStore:
     """A running job's checkpoint store, locked against other writers until it is closed.
 
-    Thread-safe after begin(), which must precede the first commit. `notify` receives messages for the user.
+    Thread-safe after start_writer(), which must precede the first commit. `notify` receives messages for the user.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class CheckpointStore:
         is_current: Callable[[], bool] | None = None,
         is_replaced: bool = False,
         on_kept: Callable[[Positions], None] | None = None,
-        run_tasks: RunTasks = run_in_place,
+        run_tasks: RunTasks = run_tasks_serially,
     ) -> None:
         """Lock the checkpoint store for writing. Raises StoreInUseError, StoreUnavailableError, SpecError.
 
@@ -74,7 +74,7 @@ class CheckpointStore:
         self._notify = notify
         self.location = open_location(plan.url)
         self._catalog = CheckpointCatalog(self.location)
-        self._reading = threading.RLock()
+        self._read_lock = threading.RLock()
         self._resources = ExitStack()
         # The checkpoint from which the job would resume, or None.
         self.newest: Manifest | None = None
@@ -83,10 +83,10 @@ class CheckpointStore:
         # Whether the last commit failed. Its manifest may be the newest in the store nevertheless.
         self.is_in_doubt = False
         # The start time of each store call in flight.
-        self._waits: list[float] = []
+        self._call_starts_s: list[float] = []
         self._lease = StoreLease(
             self.location,
-            LeaseHolder.of_this_process(job, is_replaced=is_replaced),
+            LeaseHolder.for_this_process(job, is_replaced=is_replaced),
             clock,
             above=self._catalog.newest_cursor().generation,
             successor=successor,
@@ -94,7 +94,7 @@ class CheckpointStore:
         )
         # This coordinator's first fencing token, which lets shard servers reject older coordinators.
         self.term = self._lease.first_fencing_token
-        self._resources.callback(self._release)
+        self._resources.callback(self._release_lease)
 
     @property
     def url(self) -> str:
@@ -105,34 +105,34 @@ class CheckpointStore:
         """The most recently issued fencing token."""
         return self._lease.fencing_token
 
-    def draw(self) -> int:
+    def next_generation(self) -> int:
         """Issue a new, globally unique fencing token. Raises FencedError, StoreUnavailableError."""
-        return self._lease.advance()
+        return self._lease.next_fencing_token()
 
-    def check(self) -> None:
+    def renew_lease(self) -> None:
         """Renew the checkpoint store lock. Raises FencedError if another coordinator has taken over."""
-        with self.attempt():
+        with self.timed_call():
             self._lease.renew()
             self._lease.check()
 
-    def announce(self, admin: str) -> None:
+    def publish_admin_address(self, admin: str) -> None:
         """Publish the address of the job's admin service."""
         self._lease.renew(admin)
 
-    def restoring(self) -> Restorer:
+    def make_restorer(self) -> Restorer:
         """Return a new Restorer, which loads shards from checkpoints. Only one thread may use it."""
         # It gets its own catalog, because a long restore may hold the lock of the shared one.
         memory_bytes = self._plan.compact_after.memory_bytes
         catalog = CheckpointCatalog(self.location)
         return Restorer(self.location, catalog, self._notify, memory_bytes, self._run_tasks)
 
-    def write_start(self, start: WarmStart) -> Manifest:
+    def write_warm_start(self, start: WarmStart) -> Manifest:
         """Write a warm start's base snapshots without committing them. Raises SpecError, StoreError."""
         at = Cursor(self._catalog.newest_cursor().epoch + 1, self.generation)
         memory_bytes = self._plan.compact_after.memory_bytes
-        return write_start(start, self.location, at, self._notify, memory_bytes)
+        return write_warm_start(start, self.location, at, self._notify, memory_bytes)
 
-    def begin(
+    def start_writer(
         self,
         specs: Sequence[ShardSpec],
         chains: Sequence[ShardChain],
@@ -144,7 +144,7 @@ class CheckpointStore:
             self.location,
             self._lease,
             specs[0].model,
-            describe(specs),
+            describe_model(specs),
             chains,
             clock=self._clock,
             restored=manifest,
@@ -170,19 +170,19 @@ class CheckpointStore:
         """The files (a base snapshot and later change blocks) from which each shard would be restored now."""
         return self._writer.chains
 
-    def begin_chains(self, chains: Sequence[ShardChain]) -> None:
+    def replace_chains(self, chains: Sequence[ShardChain]) -> None:
         """Replace each shard's list of checkpoint files for future checkpoints, as after resharding."""
         self._writer.replace_chains(chains)
 
     @contextmanager
-    def attempt(self) -> Iterator[None]:
+    def timed_call(self) -> Iterator[None]:
         """Time a store call, so that status() can report the store as unresponsive."""
         since_s = self._clock.monotonic_s()
-        self._waits.append(since_s)
+        self._call_starts_s.append(since_s)
         try:
             yield
         finally:
-            self._waits.remove(since_s)
+            self._call_starts_s.remove(since_s)
 
     def commit(self, written: WrittenEpoch) -> Manifest:
         """Commit a checkpoint. Raises FencedError, StoreUnavailableError, StoreError."""
@@ -201,7 +201,7 @@ class CheckpointStore:
         self._failures_in_a_row += 1
         self._error = error
 
-    def latest(self) -> Manifest | None:
+    def latest_manifest(self) -> Manifest | None:
         """Return the newest checkpoint's manifest, updated to use any files that compaction has merged."""
         newest = self.newest
         if newest is None:
@@ -210,34 +210,34 @@ class CheckpointStore:
         fits = [chain.cursor for chain in chains] == [chain.cursor for chain in newest.shards]
         return replace(newest, shards=chains) if fits else newest
 
-    def saved(self, shard: int) -> Cursor:
+    def saved_cursor(self, shard: int) -> Cursor:
         """Return the newest model version of a shard that is saved in the store."""
         return self._writer.chains[shard].cursor
 
-    def checkpoints(self, requested: str) -> CheckpointStore:
+    def require_store(self, requested: str) -> CheckpointStore:
         """Return this store. NoStore instead raises NoStoreError, which names the action `requested`."""
         del requested
         return self
 
     def without_damage(self, manifest: Manifest, damaged: set[str]) -> Manifest | None:
         """Return an equivalent manifest that avoids the damaged files, or None. Raises StoreUnavailableError."""
-        with self._reading:
-            return self._catalog.chain_without(manifest, damaged)
+        with self._read_lock:
+            return self._catalog.manifest_without(manifest, damaged)
 
     def resume_from(self, manifest: Manifest | None) -> None:
         self.newest = manifest
 
     @contextmanager
-    def reading(self) -> Iterator[CheckpointCatalog]:
-        with self._reading:
+    def open_catalog(self) -> Iterator[CheckpointCatalog]:
+        with self._read_lock:
             yield self._catalog
 
-    def manifest_of(self, epoch: int) -> Manifest:
+    def manifest_at(self, epoch: int) -> Manifest:
         """Return the manifest of the checkpoint at a model version. Raises NoCheckpointError, StoreError."""
-        with self._reading:
+        with self._read_lock:
             return self._catalog.read_epoch(epoch)
 
-    def present(self) -> Manifest:
+    def require_newest(self) -> Manifest:
         """Return the newest checkpoint. Raises NoCheckpointError."""
         if self.newest is None:
             raise NoCheckpointError(f"store {self.url} has no checkpoint yet")
@@ -245,62 +245,62 @@ class CheckpointStore:
 
     def reshard(self, manifest: Manifest, shards: int, at: Cursor) -> tuple[ShardChain, ...]:
         """Rewrite a checkpoint for a new shard count, and return each new shard's files."""
-        return self.restoring().reshard(manifest, shards, at)
+        return self.make_restorer().reshard(manifest, shards, at)
 
     def prune(self, *, dry_run: bool) -> PrunePlan:
         """Delete checkpoints beyond the retention limits, synchronously. Raises StoreError, CorruptFileError."""
         return self.maintenance.prune_now(dry_run=dry_run)
 
-    def compaction_abandoned(self) -> AbstractContextManager[None]:
+    def compaction_canceled(self) -> AbstractContextManager[None]:
         """Cancel compaction, for an operation that replaces all base snapshots."""
-        return self.maintenance.abandoning()
+        return self.maintenance.compaction_canceled()
 
-    def maintenance_held(self) -> AbstractContextManager[None]:
+    def maintenance_paused(self) -> AbstractContextManager[None]:
         """Pause compaction and pruning. Raises StoreUnavailableError if a running task takes too long to end."""
         return self.maintenance.paused()
 
     def status(self) -> StoreStatus:
         """Return the store's status without blocking."""
-        newest, stored, silence = self.newest, self.maintenance.stored, self._silence()
+        newest, stored, silence = self.newest, self.maintenance.stored, self._stall_message()
         return StoreStatus(
             url=self.url,
             state="failing" if self._failures_in_a_row > 1 or silence else "ok",
             committed_epoch=None if newest is None else newest.at.epoch,
             committed_us=None if newest is None else newest.created_us,
-            checkpoints=stored.checkpoints,
+            checkpoints=stored.checkpoint_count,
             stored_bytes=stored.bytes,
             compacting=self.maintenance.compacting,
             last_error=silence or self._error or self.maintenance.error,
         )
 
-    def _silence(self) -> str | None:
+    def _stall_message(self) -> str | None:
         """Return an error message if a store call has been in flight for too long."""
         now_s = self._clock.monotonic_s()
-        silent_s = now_s - min([now_s, *self._waits])
+        silent_s = now_s - min([now_s, *self._call_starts_s])
         if silent_s <= _TIMEOUT_S:
             return None
         return (
-            f"store {printable_url(self.url)} has not responded for {silent_s:.0f} s; check that it is "
+            f"store {redact_url(self.url)} has not responded for {silent_s:.0f} s; check that it is "
             "reachable. Training continues, and saving resumes when the store responds"
         )
 
-    def serving(self) -> ServingRecord:
+    def read_serving_record(self) -> ServingRecord:
         """Read the record of the models that the job serves. Raises StoreError."""
         return read_serving_record(self.location)
 
-    def keep_serving(self, record: ServingRecord) -> None:
+    def save_serving_record(self, record: ServingRecord) -> None:
         """Write the record of the served models. Raises FencedError, StoreUnavailableError."""
         self._lease.check()
         write_serving_record(self.location, record)
 
-    def keep_definition(self, definition: Definition) -> None:
+    def save_definition(self, definition: Definition) -> None:
         write_definition(self.location, definition)
 
     def close(self) -> None:
         """Release the store. Idempotent."""
         self._resources.close()
 
-    def _release(self) -> None:
+    def _release_lease(self) -> None:
         try:
             self._lease.release()
         except StoreUnavailableError as error:

@@ -13,9 +13,9 @@ from trilith.base.metrics import summed
 from trilith.engine.original_ids import OriginalIds
 from trilith.engine.past_tables import PastTables
 from trilith.engine.worker_settings import worker_settings
-from trilith.ingest.sources.parts import resume
-from trilith.ingest.sources.passes import pass_of, positions_in_all_passes
-from trilith.ingest.stream.events import recognise
+from trilith.ingest.sources.parts import resume_source
+from trilith.ingest.sources.passes import pass_number, positions_in_all_passes
+from trilith.ingest.stream.events import match_partitions
 from trilith.job.model_recipe import recipe_facts
 from trilith.job.model_spec import ModelSpec
 from trilith.job.opening.stream import open_stream
@@ -23,13 +23,13 @@ from trilith.job.plan import Plan
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
 from trilith.ps.status import TableStats
-from trilith.ps.stream import oldest, stage_of
+from trilith.ps.stream import min_positions, split_stage
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.heartbeat import Assignment
 from trilith.worker.quarantine import Quarantine
-from trilith.worker.stages import Stages
+from trilith.worker.stages import StageTimer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -43,14 +43,14 @@ if TYPE_CHECKING:
     from trilith.worker.ledger import Ledger
     from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.state import WorkerState
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 # While a source is checked, up to this many records stay in memory. A longer source is read twice.
 _KEPT_RECORDS = 1 << 18
 
 
 @dataclass(slots=True)
-class _Reading:
+class _TrainingInput:
     """One call of Engine.train()."""
 
     plan: Plan
@@ -86,7 +86,7 @@ class Engine:
         self.stored: dict[str, int] = {}
         features, settings = spec.examples.features, worker_settings(spec)
         self._loop = BatchLoop(
-            spec.make_model(), features.layout, self._open, settings, Stages(clock)
+            spec.make_model(), features.layout, self._open, settings, StageTimer(clock)
         )
         self.learners = self._loop.learners
         frozen_s, share = settings.metrics.frozen_s, settings.metrics.frozen_share
@@ -102,7 +102,7 @@ class Engine:
             if frozen_s is None
             else FrozenModel(frozen_s, spec.make_model(), features.layout, share),
         )
-        self._reading: _Reading | None = None
+        self._reading: _TrainingInput | None = None
 
     @classmethod
     def adopt(
@@ -110,21 +110,21 @@ class Engine:
     ) -> Self:
         """Return an engine for restored shards, without the workers' fencing tokens and the stages of their job."""
         positions = {
-            name if stage_of(name) is None else name.replace("@", "-", 1): offset
-            for name, offset in oldest(shard.positions() for shard in shards).items()
+            name if split_stage(name) is None else name.replace("@", "-", 1): offset
+            for name, offset in min_positions(shard.positions() for shard in shards).items()
         }
         for shard in shards:
-            shard.adopt(replace(shard.current_header(), positions=positions, owners={}))
+            shard.finish_restore(replace(shard.current_header(), positions=positions, owners={}))
         return cls(spec, clock, shards, state)
 
     @cached_property
     def predictor(self) -> Predictor:
         """A predictor that reads the shards directly, so that it is never stale."""
         from trilith.engine.shard_weights import ShardWeightSource
-        from trilith.serving.replica.served_blocks import replica_of
+        from trilith.serving.replica.served_blocks import build_replica
 
         weights = ShardWeightSource(self.shards, self.client)
-        return self.spec.predictor(replica_of(self.spec.shards, self.clock), self.clock, weights)
+        return self.spec.predictor(build_replica(self.spec.shards, self.clock), self.clock, weights)
 
     @property
     def ledger(self) -> Ledger:
@@ -150,39 +150,39 @@ class Engine:
         Raises SourceError, UnusableDataError and the errors of features and shards.
         """
         at, stream = self.client.positions(), self._stream
-        resume(source, positions_in_all_passes(at, passes), self.event_ts_us)
-        recognise(source, [name for name in at if not pass_of(name)])
+        resume_source(source, positions_in_all_passes(at, passes), self.event_ts_us)
+        match_partitions(source, [name for name in at if not pass_number(name)])
         stream.assignment = Assignment(0, tuple(source.partitions()), {})
         train = replace(self.spec.train, passes=passes)
         plan = Plan(**vars(replace(self.spec, train=train)), source=source)
-        self._reading = _Reading(plan, between_batches, checks_first)
-        self.ledger.forget_unusable()
+        self._reading = _TrainingInput(plan, between_batches, checks_first)
+        self.ledger.reset_usability()
 
         def after_batch() -> None:
             for shard in self.shards:
-                shard.forget_removals()
+                shard.clear_removals()
             between_batches()
 
         try:
-            self._loop.learn(stream, stream.take_up(self.shards, []), after_batch)
+            self._loop.train(stream, stream.claim_partitions(self.shards, []), after_batch)
             if train.waiting is not None:
                 for name in source.partitions():  # all their labels have arrived
-                    shutil.rmtree(train.waiting.of(name), ignore_errors=True)
+                    shutil.rmtree(train.waiting.partition_folder(name), ignore_errors=True)
         finally:
             self._reading = None
             self.ledger.validating = True
-            self.ledger.forget_partitions(self.tables.close())
+            self.ledger.drop_partitions(self.tables.detach_all())
             self.forget_changes()
 
     def export(self, shard: Shard, now_us: int) -> Block:
         """Return the whole state of one of the shards."""
-        return replace(shard.export(now_us), positions=self.tables.positions_of(shard))
+        return replace(shard.export(now_us), positions=self.tables.checkpoint_positions(shard))
 
     def forget_changes(self) -> None:
         """Clear the log of removed rows, which would grow because no model updates are published."""
         for shard in self.shards:
             for table in shard.spec.tables:
-                shard.table(table.name).forget_changes()
+                shard.table(table.name).clear_changes()
 
     def digest(self) -> str:
         """Return the hash that `trilith train --digest` prints for the same model."""
@@ -193,13 +193,13 @@ class Engine:
     def progress(self) -> RunProgress:
         """Return the model's counts and metrics, as at the end of a job's run."""
         from trilith.job.training_setup import training_setup
-        from trilith.worker.metrics.diagnosis import underperformance
+        from trilith.worker.metrics.diagnosis import diagnose_underperformance
         from trilith.worker.metrics.progress import RunProgress
         from trilith.worker.metrics.worker_skew import WorkerSkew
 
         ledger, spec = self.ledger, self.spec
         total = ledger.metrics.totals()
-        names = [table.name for table in self.shards[0].spec.tables if not table.is_state]
+        names = [table.name for table in self.shards[0].spec.tables if not table.is_state_table]
         stats = (shard.table(name).stats() for shard in self.shards for name in names)
         tables = summed(TableStats, stats)
         return RunProgress(
@@ -217,7 +217,7 @@ class Engine:
             passes=ledger.passes.facts() if ledger.passes else None,
             quarantined=ledger.quarantine.reasons,
             state="finished",
-            underperformance=underperformance(
+            underperformance=diagnose_underperformance(
                 ledger.metrics, WorkerSkew(), training_setup(spec, in_one_process=True)
             ),
         )
@@ -234,11 +234,11 @@ class Engine:
             yield number, batches
 
     def _checked(
-        self, batches: Iterable[Prepared], between_batches: Callable[[], None]
-    ) -> list[Prepared] | None:
+        self, batches: Iterable[PreparedBatch], between_batches: Callable[[], None]
+    ) -> list[PreparedBatch] | None:
         """Return all batches, or None if they are too large to keep. Raises an error if the data is unusable."""
         kept, records = [], 0
-        for batch in self.ledger.checked(batches):
+        for batch in self.ledger.validate_batches(batches):
             between_batches()
             kept.append(batch)
             records += max(batch.batch.size, batch.records.end - batch.records.begin)

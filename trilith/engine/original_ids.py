@@ -13,8 +13,8 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.ingest.arrow import arrow_array
-from trilith.model.columns.arrow import is_list, plain
-from trilith.model.columns.values import unified
+from trilith.model.columns.arrow import is_list, simplify
+from trilith.model.columns.values import unify_types
 from trilith.model.features import ValueFeature
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import (
@@ -24,7 +24,7 @@ from trilith.model.fids import (
     column_fids,
     slot_prefix,
 )
-from trilith.ps.state.names import decoded_names, name_tables_in
+from trilith.ps.state.names import decode_names, filter_name_tables
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
@@ -38,7 +38,7 @@ _LIKELY_A_HASH = 1 << 40
 
 
 class OriginalIds:
-    """The distinct values that a model's ID features have read. `values` holds them by feature after settle().
+    """The distinct values that a model's ID features have read. `values` holds them by feature after flush().
 
     Integers that are their own feature IDs need no entry.
     """
@@ -58,19 +58,19 @@ class OriginalIds:
         self._buffered.append(records)
         self._rows += records.num_rows
         if self._rows >= _BUFFERED_ROWS:
-            self._unbuffer()
+            self._flush_buffer()
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Bring `values` up to date."""
-        self._unbuffer()
+        self._flush_buffer()
         for feature in self._own:
-            self._merge(feature)
+            self._merge_new_values(feature)
 
     def embeddings(self, feature: FidFeature, leading_weights: int) -> tuple[pa.Table, int]:
         """Return a feature's IDs with their weights and embeddings, and the number of IDs that are not known."""
-        self.settle()
-        fids, rows = self._rows_of(feature)
-        ids, unknown = self._ids(feature, fids)
+        self.flush()
+        fids, rows = self._export_feature_rows(feature)
+        ids, unknown = self._lookup_original_values(feature, fids)
         columns: dict[str, Any] = {"id": ids}
         if leading_weights:
             columns["weight"] = arrow_array(np.ascontiguousarray(rows[:, 0]))
@@ -79,7 +79,7 @@ class OriginalIds:
             columns["embedding"] = pa.FixedSizeListArray.from_arrays(flat, width)
         return pa.table(columns).sort_by("id"), unknown
 
-    def _rows_of(self, feature: FidFeature) -> tuple[U64, F32]:
+    def _export_feature_rows(self, feature: FidFeature) -> tuple[U64, F32]:
         fids, rows = [], []
         for shard in self._shards:
             table = shard.table(feature.table).export()
@@ -89,7 +89,7 @@ class OriginalIds:
             rows.append(table.weights[own])
         return np.concatenate(fids), np.concatenate(rows)
 
-    def _ids(self, feature: FidFeature, fids: U64) -> tuple[Any, int]:
+    def _lookup_original_values(self, feature: FidFeature, fids: U64) -> tuple[Any, int]:
         """Return the original value of each feature ID, or null, and the number of nulls."""
         identities = (fids & np.uint64(IDENTITY_MASK)).astype(np.int64)
         parts: list[Any] = []
@@ -97,14 +97,14 @@ class OriginalIds:
         for other in self._own:
             if other.slot == feature.slot and other.name in self.values:
                 parts.append(self.values[other.name])
-                known.append(self._fids(other, parts[-1]))
+                known.append(self._hash_to_fids(other, parts[-1]))
         left = ~np.isin(fids, np.concatenate([fids[:0], *known]))
         is_integer = identities < _LIKELY_A_HASH
         if left.any() and is_integer[left].mean() < 0.5:
             is_integer[:] = False
-        if name_tables_in(table.name for table in self._shards[0].spec.tables):
+        if filter_name_tables(table.name for table in self._shards[0].spec.tables):
             # The strings that a job stored with keep_names.
-            names, _ = decoded_names(fids, lambda table, of: self._client.pull({table: of})[table])
+            names, _ = decode_names(fids, lambda table, of: self._client.pull({table: of})[table])
             texts = np.array(names, np.object_)
             is_integer = np.where(texts != "", texts == identities.astype(str), is_integer)
             if (is_named := left & ~is_integer & (texts != "")).any():
@@ -115,47 +115,47 @@ class OriginalIds:
             known.append(fids[left])
             parts.append(arrow_array(identities[left]))
         at = pc.index_in(arrow_array(fids), arrow_array(np.concatenate(known)))
-        values: Any = pa.concat_arrays(_alike(parts))
+        values: Any = pa.concat_arrays(_unify_types(parts))
         return values.take(at), at.null_count
 
-    def _unbuffer(self) -> None:
+    def _flush_buffer(self) -> None:
         buffered, self._buffered, self._rows = self._buffered, [], 0
         if self._features.computed:
             buffered = [self._features.with_computed(batch)[0] for batch in buffered]
         for feature in self._own if buffered else ():
             parts = [batch.column(feature.column) for batch in buffered]
             if any(part.type != parts[0].type for part in parts) or not _is_flat(feature, parts[0]):
-                parts = _alike([self._identified(feature, part)[1] for part in parts])
+                parts = _unify_types([self._fids_and_values(feature, part)[1] for part in parts])
             whole: Any = pa.chunked_array(parts)
             if pt.is_integer(whole.type):
                 ends: Any = pc.min_max(whole).as_py()
                 if ends["min"] is None or 0 <= ends["min"] <= ends["max"] < _LIKELY_A_HASH:
                     continue
             new = self._new[feature.name]
-            new.append(self._identified(feature, whole.unique())[1])
+            new.append(self._fids_and_values(feature, whole.unique())[1])
             if sum(map(len, new)) > max(len(self.values.get(feature.name, ())), _BUFFERED_ROWS):
-                self._merge(feature)
+                self._merge_new_values(feature)
 
-    def _merge(self, feature: ValueFeature) -> None:
+    def _merge_new_values(self, feature: ValueFeature) -> None:
         """Add the new values of a feature, and drop those that have no embedding."""
         parts, self._new[feature.name] = self._new[feature.name], []
         if not parts:
             return
         parts += [self.values[feature.name]] if feature.name in self.values else []
-        values: Any = pa.chunked_array(_alike(parts)).unique()
-        fids = self._fids(feature, values)
+        values: Any = pa.chunked_array(_unify_types(parts)).unique()
+        fids = self._hash_to_fids(feature, values)
         is_held = np.any(
             [shard.table(feature.table).contains(fids) for shard in self._shards], axis=0
         )
         self.values[feature.name] = values.filter(pa.array(is_held))
 
-    def _identified(self, feature: ValueFeature, column: Any) -> tuple[U64, Any]:
+    def _fids_and_values(self, feature: ValueFeature, column: Any) -> tuple[U64, Any]:
         records = pa.RecordBatch.from_arrays([column], names=[feature.column])
         rows = InputRows(records, np.zeros(len(column), np.int64), self._features.missing)
-        fids, values = feature.identified(rows)
-        return fids, plain(values)
+        fids, values = feature.fids_and_values(rows)
+        return fids, simplify(values)
 
-    def _fids(self, feature: ValueFeature, values: Any) -> U64:
+    def _hash_to_fids(self, feature: ValueFeature, values: Any) -> U64:
         prefix = slot_prefix(feature.name, feature.slot)
         return column_fids(prefix, values, self._features.missing)
 
@@ -166,5 +166,5 @@ def _is_flat(feature: ValueFeature, column: Any) -> bool:
     return not (feature.has_many or is_list(kind) or is_encoded)
 
 
-def _alike(parts: list[Any]) -> list[Any]:
-    return parts if all(part.type == parts[0].type for part in parts) else unified(parts)
+def _unify_types(parts: list[Any]) -> list[Any]:
+    return parts if all(part.type == parts[0].type for part in parts) else unify_types(parts)

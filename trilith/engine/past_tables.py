@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.ingest.sources.memory import TABLE_PREFIX
-from trilith.ingest.sources.passes import name_in_pass, name_in_source, pass_of
+from trilith.ingest.sources.passes import name_in_pass, pass_number, strip_pass_suffix
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -35,19 +35,19 @@ class PastTables:
         # Each table's offsets by pass. The least recently used table comes first.
         self._offsets: OrderedDict[str, dict[int, int]] = OrderedDict()
 
-    def close(self) -> list[str]:
+    def detach_all(self) -> list[str]:
         """Take the offsets of all tables out of the shards, and return their partition names."""
         first, *others = (shard.positions() for shard in self._shards)
         if any(other != first for other in others):
             return []  # a batch has reached only some shards, and must be resumed
         names, positions = [name for name in first if name.startswith(TABLE_PREFIX)], Counter(first)
         for name in names:
-            self._offsets.setdefault(name_in_source(name), {})[pass_of(name)] = first[name]
-            positions[name_in_pass(SUM, pass_of(name))] += positions.pop(name)
+            self._offsets.setdefault(strip_pass_suffix(name), {})[pass_number(name)] = first[name]
+            positions[name_in_pass(SUM, pass_number(name))] += positions.pop(name)
         while len(self._offsets) > _MOST_TABLES:
             self._offsets.popitem(last=False)
         for shard in self._shards if names else ():
-            _move_to(shard, positions)
+            _set_positions(shard, positions)
         return names
 
     def reopen(self, table: str, length: int, passes: int) -> int:
@@ -56,7 +56,7 @@ class PastTables:
         length: The table's last offset. passes: The passes of one call. An unfinished call is completed.
         """
         offsets, done = self._offsets.pop(table, {}), 0
-        per_shard = [_with_tables(shard.positions(), {table: offsets}) for shard in self._shards]
+        per_shard = [_with_offsets(shard.positions(), {table: offsets}) for shard in self._shards]
         while all(positions[name_in_pass(table, done)] >= length for positions in per_shard):
             done += 1
         calls = min(done // passes, _MOST_CALLS)
@@ -64,15 +64,15 @@ class PastTables:
             for number in range(calls * passes, done + 1) if calls < done // passes else ():
                 reused = positions.pop(name_in_pass(table, number), 0)
                 positions[name_in_pass(SUM, _UNUSED_PASS)] += reused
-            _move_to(shard, positions)
+            _set_positions(shard, positions)
         return (calls + 1) * passes
 
-    def positions_of(self, shard: Shard) -> Positions:
+    def checkpoint_positions(self, shard: Shard) -> Positions:
         """Return a shard's offsets with those of all remembered tables, for a checkpoint."""
-        return dict(_with_tables(shard.positions(), self._offsets))
+        return dict(_with_offsets(shard.positions(), self._offsets))
 
 
-def _with_tables(positions: Positions, tables: Mapping[str, Mapping[int, int]]) -> Counter[str]:
+def _with_offsets(positions: Positions, tables: Mapping[str, Mapping[int, int]]) -> Counter[str]:
     found = Counter(positions)
     for table, offsets in tables.items():
         for number, offset in offsets.items():
@@ -83,5 +83,5 @@ def _with_tables(positions: Positions, tables: Mapping[str, Mapping[int, int]]) 
     return found
 
 
-def _move_to(shard: Shard, positions: Positions) -> None:
-    shard.adopt(replace(shard.current_header(), positions=positions, owners={}))
+def _set_positions(shard: Shard, positions: Positions) -> None:
+    shard.finish_restore(replace(shard.current_header(), positions=positions, owners={}))

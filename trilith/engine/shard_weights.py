@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.serving.replica.evidence import evidence_of
+from trilith.serving.replica.evidence import evidence_table_name
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion
 from trilith.serving.replica.weights import ModelWeights
 
@@ -24,7 +24,9 @@ class ShardWeightSource:
     def __init__(self, shards: Sequence[Shard], client: RoutingClient) -> None:
         self._first, self._client = shards[0], client
         self._shards = shards
-        self._uncertain = {evidence_of(table.name): table.name for table in shards[0].spec.tables}
+        self._uncertain = {
+            evidence_table_name(table.name): table.name for table in shards[0].spec.tables
+        }
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
         stored = {

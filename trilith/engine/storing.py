@@ -9,10 +9,10 @@ from dataclasses import replace
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from trilith.base.units import Routine
+from trilith.base.units import RoutineMessage
 from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.engine.engine import Engine
-from trilith.engine.warm_start import plan_warm_start, write_start
+from trilith.engine.warm_start import plan_warm_start, write_warm_start
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -20,11 +20,11 @@ from trilith.ps.store.manifest import Manifest, ShardChain
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer
 from trilith.ps.store.retention import prune
-from trilith.ps.store.retired import with_retired
+from trilith.ps.store.retired import load_retired
 from trilith.ps.store.settings import CompactSection, InitFromSection, KeepSection, StoreSection
 from trilith.ps.store.snapshots import create_snapshot
 from trilith.ps.store.writer import WrittenEpoch
-from trilith.worker.state import state_in
+from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
@@ -44,12 +44,12 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
         checkpoint.shard_specs(),
     )
     spec = checkpoint.spec if manifest.aligned else replace(checkpoint.spec, shards=as_stored)
-    shards = _restorer(location, checkpoint.notify).restore(manifest, spec.shards)
+    shards = _build_restorer(location, checkpoint.notify).restore(manifest, spec.shards)
     for shard in shards:  # the model may be saved to another store
-        positions = with_retired(location, shard.positions())
-        shard.adopt(replace(shard.current_header(), positions=positions))
-    engine = Engine.adopt(spec, clock, shards, state_in(manifest))
-    engine.stored[os.path.realpath(location.url)] = _records(manifest)
+        positions = load_retired(location, shard.positions())
+        shard.finish_restore(replace(shard.current_header(), positions=positions))
+    engine = Engine.adopt(spec, clock, shards, read_worker_state(manifest))
+    engine.stored[os.path.realpath(location.url)] = _record_count(manifest)
     return engine
 
 
@@ -62,13 +62,13 @@ def warm_start_engine(
         notify(line)
     with TemporaryDirectory(prefix="trilith-") as folder:
         location, memory_bytes = open_location(folder), CompactSection().memory_bytes
-        manifest = write_start(start, location, Cursor(1, 1), lambda _: None, memory_bytes)
-        shards = _restorer(location, notify).restore(manifest, spec.shards)
+        manifest = write_warm_start(start, location, Cursor(1, 1), lambda _: None, memory_bytes)
+        shards = _build_restorer(location, notify).restore(manifest, spec.shards)
     return Engine.adopt(spec.with_pinned_encoders(), clock, shards, None)
 
 
 @contextmanager
-def to_store(
+def save_engine_to_store(
     engine: Engine, url: str, definition: Definition, notify: Notify, *, overwrite: bool
 ) -> Iterator[str | None]:
     """Write the model as a store's newest checkpoint, and delete earlier saves after the `with` block.
@@ -83,16 +83,23 @@ def to_store(
     try:
         location = open_location(url)
         catalog = CheckpointCatalog(location)
-        at, found = Cursor(catalog.newest_cursor().epoch + 1, store.generation), catalog.survey()
+        at, found = (
+            Cursor(catalog.newest_cursor().epoch + 1, store.generation),
+            catalog.take_inventory(),
+        )
         saves = {
-            manifest.at: _records(manifest)
+            manifest.at: _record_count(manifest)
             for manifest in found.manifests.values()
-            if _is_save(manifest)
+            if _is_saved_model(manifest)
         }
-        if not overwrite and found.newest and _is_ahead(found.newest, engine, url, saves.values()):
-            snapshot = f"replaced-{found.newest.at.epoch}"
-            create_snapshot(catalog, snapshot, found.newest.at, now_us=clock.now_us())
-        store.begin(
+        if (
+            not overwrite
+            and found.newest_manifest
+            and _is_ahead(found.newest_manifest, engine, url, saves.values())
+        ):
+            snapshot = f"replaced-{found.newest_manifest.at.epoch}"
+            create_snapshot(catalog, snapshot, found.newest_manifest.at, now_us=clock.now_us())
+        store.start_writer(
             spec.shards,
             [ShardChain(shard_spec.shard, None, ()) for shard_spec in spec.shards],
             None,
@@ -113,40 +120,40 @@ def to_store(
             rows = {name: count + len(block.tables[name].fids) for name, count in rows.items()}
         worker = engine.ledger.state().encode()
         written = store.commit(WrittenEpoch(headers, n_bytes, at.epoch, worker, rows=rows))
-        store.keep_definition(definition)
-        engine.stored[os.path.realpath(url)] = _records(written)
+        store.save_definition(definition)
+        engine.stored[os.path.realpath(url)] = _record_count(written)
         yield snapshot
         kept = () if overwrite else found.manifests.keys() - saves.keys()
-        with store.maintenance_held():
+        with store.maintenance_paused():
             prune(catalog, KeepSection(checkpoints=1), now_us=clock.now_us(), pinned=kept)
     finally:
         store.close()
 
 
-def _records(manifest: Manifest) -> int:
+def _record_count(manifest: Manifest) -> int:
     return sum(manifest.positions.values())
 
 
-def _is_save(manifest: Manifest) -> bool:
-    """Return whether to_store() wrote this checkpoint. A job's checkpoint has more blocks or a base snapshot."""
+def _is_saved_model(manifest: Manifest) -> bool:
+    """Return whether save_engine_to_store() wrote this checkpoint. A job's checkpoint has more blocks or a base snapshot."""
     return all(chain.base is None and len(chain.blocks) == 1 for chain in manifest.shards)
 
 
 def _is_ahead(newest: Manifest, engine: Engine, url: str, saves: Collection[int]) -> bool:
     """Return whether a checkpoint has training that the engine lacks, unless it is a save of an unrelated model."""
     if (known := engine.stored.get(os.path.realpath(url))) is not None:
-        return known != _records(newest)
-    own = engine.tables.positions_of(engine.shards[0])
-    stored = with_retired(open_location(url), newest.positions)
+        return known != _record_count(newest)
+    own = engine.tables.checkpoint_positions(engine.shards[0])
+    stored = load_retired(open_location(url), newest.positions)
     has_more = any(offset > own.get(name, 0) for name, offset in stored.items())
     is_related = any(own.get(name) for name in stored)
-    return has_more and (is_related or _records(newest) not in saves)
+    return has_more and (is_related or _record_count(newest) not in saves)
 
 
-def _restorer(location: Location, notify: Notify) -> Restorer:
-    def unless_routine(message: str) -> None:
-        if not isinstance(message, Routine):
+def _build_restorer(location: Location, notify: Notify) -> Restorer:
+    def notify_unless_routine(message: str) -> None:
+        if not isinstance(message, RoutineMessage):
             notify(message)
 
     memory_bytes = CompactSection().memory_bytes
-    return Restorer(location, CheckpointCatalog(location), unless_routine, memory_bytes)
+    return Restorer(location, CheckpointCatalog(location), notify_unless_routine, memory_bytes)

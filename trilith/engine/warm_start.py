@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError
-from trilith.base.redaction import printable_url
+from trilith.base.redaction import redact_url
 from trilith.job.model_spec import AnySpec, TrainedModel
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.resume import ThrottledProgress
@@ -51,9 +51,11 @@ def plan_warm_start(
     location = open_location(wanted.url)
     catalog = CheckpointCatalog(location)
     manifest = (
-        catalog.newest_intact() if wanted.checkpoint is None else catalog.named(wanted.checkpoint)
+        catalog.newest_intact()
+        if wanted.checkpoint is None
+        else catalog.read_named(wanted.checkpoint)
     )
-    where = printable_url(location.url)
+    where = redact_url(location.url)
     if manifest is None or not manifest.holds_model:
         raise NoCheckpointError(
             f"store {where} holds no model to start from; init_from needs the store of a job that has "
@@ -62,17 +64,17 @@ def plan_warm_start(
     stored, dropped = manifest.description, frozenset(reset)
     while True:
         # Dropping a feature frees its slot and changes the variables that read it, so repeat.
-        fitted = spec.fitted(TrainedModel(stored, tuple(dropped), is_other=True))
-        found = transfer_differences(stored, describe(fitted.shards), dropped)
-        if not found.reset:
+        fitted = spec.with_stored_model(TrainedModel(stored, tuple(dropped), is_other=True))
+        found = transfer_differences(stored, describe_model(fitted.shards), dropped)
+        if not found.reset_parts:
             break
-        dropped |= found.reset
-    named = transfer_differences(stored, describe(fitted.shards), frozenset(reset))
-    reported = (f"starting from checkpoint {manifest.at.epoch} of {where}", *named.reported())
+        dropped |= found.reset_parts
+    named = transfer_differences(stored, describe_model(fitted.shards), frozenset(reset))
+    reported = (f"starting from checkpoint {manifest.at.epoch} of {where}", *named.messages())
     return fitted, WarmStart(wanted.url, fitted.shards, manifest, dropped, reported)
 
 
-def write_start(
+def write_warm_start(
     start: WarmStart,
     location: Location,
     at: Cursor,
@@ -104,7 +106,7 @@ def write_start(
             )
         except (CorruptFileError, FileMissingError) as error:
             damaged.add(error.name)
-            way = CheckpointCatalog(source).chain_without(manifest, damaged)
+            way = CheckpointCatalog(source).manifest_without(manifest, damaged)
             if way is None:
                 raise
             notify(f"{error}; restoring from other files")
@@ -114,7 +116,7 @@ def write_start(
                 manifest,
                 at=at,
                 model=specs[0].model,
-                description=describe(specs),
+                description=describe_model(specs),
                 shards=made,
                 event_ts_us=0,
                 ingest_us=None,

@@ -38,7 +38,7 @@ def worker_settings(spec: ModelSpec) -> WorkerSettings:
         enrichers=spec.examples.features.enrichers,
         logs=retrieval_logs(spec.examples.features),
         item=spec.examples.features.recommended or "",
-        exposure=Exposure.of(spec.examples.features),
+        exposure=Exposure.from_spec(spec.examples.features),
         compensates=train.compensates,
         batch_size=train.batch_size,
         shrinks_batches=train.active_workers == "all",

@@ -6,8 +6,8 @@ from typing import IO, TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
 
-from trilith.model.columns.arrow import plain
-from trilith.model.columns.values import unified
+from trilith.model.columns.arrow import simplify
+from trilith.model.columns.values import unify_types
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     ArrowArray = pa.Array[Any]
 
 
-def readable(data: bytes) -> IO[Any]:
+def as_arrow_file(data: bytes) -> IO[Any]:
     """Wrap bytes in a file object that Arrow reads without copying."""
     return cast("IO[Any]", pa.BufferReader(data))
 
 
-def encoded(records: pa.RecordBatch) -> bytes:
+def serialize(records: pa.RecordBatch) -> bytes:
     """Serialize one record batch as an Arrow IPC stream."""
     out = pa.BufferOutputStream()
     with pa.ipc.new_stream(out, records.schema) as stream:
@@ -33,7 +33,7 @@ def encoded(records: pa.RecordBatch) -> bytes:
     return out.getvalue().to_pybytes()
 
 
-def in_parts(records: pa.RecordBatch, most_bytes: int) -> Iterator[pa.RecordBatch]:
+def split_batch(records: pa.RecordBatch, most_bytes: int) -> Iterator[pa.RecordBatch]:
     """Split a batch into slices of about `most_bytes` at most. A single record may exceed that size."""
     rows = records.num_rows
     step = max(1, min(rows, rows * most_bytes // (records.nbytes + 1)))
@@ -52,13 +52,13 @@ def list_array(offsets: I32, values: npt.NDArray[np.generic]) -> ArrowArray:
     return cast("ArrowArray", pa.ListArray.from_arrays(*arrays))
 
 
-def where(batch: pa.RecordBatch, mask: Bool) -> pa.RecordBatch:
+def filter_rows(batch: pa.RecordBatch, mask: Bool) -> pa.RecordBatch:
     """Return the rows where `mask` is True, simplifying column types that Arrow cannot filter."""
     chosen = cast("pa.BooleanArray", arrow_array(mask))
     try:
         return batch.filter(chosen)
     except pa.ArrowNotImplementedError:
-        columns = [plain(column) for column in batch.columns]
+        columns = [simplify(column) for column in batch.columns]
         return pa.RecordBatch.from_arrays(columns, names=batch.schema.names).filter(chosen)
 
 
@@ -66,11 +66,11 @@ def without_views(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Convert string and binary views, from which Arrow cannot take rows, to ordinary columns."""
     for at, kind in enumerate(batch.schema.types):
         if pa.types.is_string_view(kind) or pa.types.is_binary_view(kind):
-            batch = batch.set_column(at, batch.schema.names[at], plain(batch.column(at)))
+            batch = batch.set_column(at, batch.schema.names[at], simplify(batch.column(at)))
     return batch
 
 
-def one_batch(table: pa.Table) -> pa.RecordBatch:
+def table_to_batch(table: pa.Table) -> pa.RecordBatch:
     """Combine a table's rows into a single record batch."""
     batches = table.combine_chunks().to_batches()
     if not batches:
@@ -78,7 +78,7 @@ def one_batch(table: pa.Table) -> pa.RecordBatch:
     return batches[0]
 
 
-def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+def concat_batches(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
     """Concatenate one or more batches, unifying column types and filling missing columns with nulls."""
     if len(batches) == 1:
         return batches[0]
@@ -87,7 +87,7 @@ def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
         found = [dict(zip(batch.schema.names, batch.columns, strict=True)) for batch in batches]
         names = list(dict.fromkeys(name for columns in found for name in columns))
         columns = [
-            unified(
+            unify_types(
                 [
                     own[name] if name in own else pa.nulls(batch.num_rows)
                     for own, batch in zip(found, batches, strict=True)
@@ -99,4 +99,4 @@ def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
             pa.RecordBatch.from_arrays(list(arrays), names=names)
             for arrays in zip(*columns, strict=True)
         ]
-    return one_batch(pa.Table.from_batches(list(batches)))
+    return table_to_batch(pa.Table.from_batches(list(batches)))

@@ -6,7 +6,7 @@ from errno import ENOSPC
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import ArgumentError, DataError, OperationalError, TrilithError
-from trilith.ps.stream import title_of
+from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,7 +35,7 @@ class SourceError(WorkerError, DataError):
         self.partition = partition
         self.offset = offset
         self.reason = reason
-        super().__init__(f"{title_of(partition)} at record {offset}: {reason}")
+        super().__init__(f"{display_name(partition)} at record {offset}: {reason}")
 
 
 class MovedError(SourceError):

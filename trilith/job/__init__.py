@@ -9,7 +9,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from trilith.job.planner import resolve
+    from trilith.job.planner import resolve_plan
     from trilith.job.schema.job_file import LoadedJob, job_schema, load_job, parse_job
 else:
 
@@ -22,4 +22,4 @@ else:
         )
 
 
-__all__ = ["LoadedJob", "job_schema", "load_job", "parse_job", "resolve"]
+__all__ = ["LoadedJob", "job_schema", "load_job", "parse_job", "resolve_plan"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.base.redaction import printable_url
+from trilith.base.redaction import redact_url
 from trilith.base.units import format_duration, format_size
 from trilith.model.features import FidFeature
 from trilith.model.features.statistic import Statistic
@@ -15,7 +15,7 @@ from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.kernels import index
 from trilith.ps.kernels.layout import row_layout
 from trilith.ps.shard.inspection import describe_optimizer
-from trilith.ps.state.names import name_tables_in
+from trilith.ps.state.names import filter_name_tables
 
 if TYPE_CHECKING:
     from trilith.job.model_spec import ModelSpec
@@ -85,12 +85,14 @@ def feature_facts(plan: ModelSpec) -> list[FeatureFacts]:
 def table_facts(plan: ModelSpec) -> list[TableFacts]:
     """Summarize the embedding tables of one shard."""
     members = plan.examples.features.tables
-    tables = [table for table in plan.shards[0].tables if not table.is_state]
+    tables = [table for table in plan.shards[0].tables if not table.is_state_table]
     return [_table_facts(table, members[table.name]) for table in tables]
 
 
-def names_facts(plan: ModelSpec) -> str:
-    table = next((table for table in plan.shards[0].tables if name_tables_in([table.name])), None)
+def describe_stored_names(plan: ModelSpec) -> str:
+    table = next(
+        (table for table in plan.shards[0].tables if filter_name_tables([table.name])), None
+    )
     if table is None:
         return "none are kept (keep_names)"
     named = ", ".join(feature.name for feature in plan.examples.named)
@@ -98,7 +100,7 @@ def names_facts(plan: ModelSpec) -> str:
     return f"kept for {named}: {size:.0f} bytes per ID with the index, in each replica as well"
 
 
-def recommender_facts(plan: ModelSpec) -> str:
+def describe_recommender(plan: ModelSpec) -> str:
     """Describe the memory of a recommender's state tables, or return "" for another model."""
     sizes = {
         table.name: _table_facts(table, ()).bytes_per_million / 1e6
@@ -117,7 +119,7 @@ def recommender_facts(plan: ModelSpec) -> str:
     return f"up to {item:,.0f} bytes per item, {user:,.0f} per user{seen}, in each replica as well"
 
 
-def unique_facts(plan: ModelSpec) -> str:
+def describe_deduplication(plan: ModelSpec) -> str:
     unique = plan.train.unique
     if unique is None:
         return "records are not deduplicated (source.unique)"
@@ -126,10 +128,10 @@ def unique_facts(plan: ModelSpec) -> str:
     return f"{unique.column}, remembered {within}: {size:.0f} bytes per event with the index"
 
 
-def model_facts(plan: ModelSpec, model: ModelOptions) -> str:
+def describe_model(plan: ModelSpec, model: ModelOptions) -> str:
     """Return the model type for `trilith job validate`, with a hint if another suits the features better."""
     features = plan.examples.features
-    if not model.predicts or model.has_layers or model.adds_evidence or features.pairs:
+    if not model.predicts or model.has_layers or model.adds_evidence or features.pair_counts:
         return model.kind
     has_numbers = any(feature.reads == "number" for feature in features.dense)
     if features.statistics is None and not has_numbers:
@@ -138,7 +140,7 @@ def model_facts(plan: ModelSpec, model: ModelOptions) -> str:
     return f"{model.kind}; deepfm suits {what} better, because its layers learn their interactions"
 
 
-def statistics_facts(plan: ModelSpec) -> str:
+def describe_statistics(plan: ModelSpec) -> str:
     """Describe the windows of the statistics, or suggest them to a ranking job with none."""
     statistics = plan.examples.features.statistics
     if statistics is not None:
@@ -168,7 +170,7 @@ def dense_facts(plan: ModelSpec) -> list[DenseFacts]:
     ]
 
 
-def store_facts(plan: JobConfig) -> str:
+def describe_store(plan: JobConfig) -> str:
     store = plan.store
     if store is None:
         return "none: the model is lost when the run ends; add store: {url: ...} to keep it"
@@ -185,10 +187,10 @@ def store_facts(plan: JobConfig) -> str:
         limits.append(f"within {store.keep.copies:g} times the model's size")
     kept = ", ".join(limits) or "all of them"
     every = format_duration(store.interval_s(plan.serve.sync_interval_s))
-    return f"{printable_url(store.url)}, a checkpoint every {every}, kept: {kept}"
+    return f"{redact_url(store.url)}, a checkpoint every {every}, kept: {kept}"
 
 
-def service_facts(service: AdminSection | StatusPageSection | None) -> str:
+def describe_service(service: AdminSection | StatusPageSection | None) -> str:
     if service is None:
         return "off"
     port = "any free port" if service.port == 0 else f"port {service.port}"
@@ -198,7 +200,7 @@ def service_facts(service: AdminSection | StatusPageSection | None) -> str:
     return f"{service.host}, {port}, {tokens}, {tls}"
 
 
-def cluster_facts(plan: JobConfig) -> str:
+def describe_cluster(plan: JobConfig) -> str:
     if plan.needs_local_shard:
         return (
             "not possible: per-example updates without kalman need one local shard; set "
@@ -219,7 +221,7 @@ def cluster_facts(plan: JobConfig) -> str:
 
 
 def _feature_facts(feature: Feature, policies: dict[tuple[str, int], SlotPolicy]) -> FeatureFacts:
-    reads = " × ".join(feature.members or feature.columns) or "event time"
+    reads = " × ".join(feature.member_names or feature.columns) or "event time"
     if not isinstance(feature, FidFeature):
         return FeatureFacts(feature.name, feature.kind, reads, None, None, "", "")
     policy = policies[(feature.table, feature.slot)]

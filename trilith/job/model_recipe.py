@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.train_section import TrainSection
     from trilith.worker.grain import Grain
-    from trilith.worker.stream.batching import Growth
+    from trilith.worker.stream.batching import BatchSizeGrowth
 
 T = TypeVar("T")
 
@@ -89,10 +89,10 @@ class TrainingMode:
     updates: Decision[str]
     batch_size: Decision[int]
     grain: Grain
-    growth: Growth | None
+    growth: BatchSizeGrowth | None
     precision: Decision[str]
 
-    def applied_to(self, train: TrainSection) -> TrainSection:
+    def apply_to(self, train: TrainSection) -> TrainSection:
         return replace(
             train, grain=self.grain, batch_size=self.batch_size.value, growth=self.growth
         )
@@ -127,13 +127,13 @@ def recipe_facts(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[str, An
     shown = ("updates", "batch_size", "precision") if mode else ()
     of_mode = {name: getattr(mode, name) for name in shown}
     return {
-        name: {**to_builtins(decision), "summary": _summary(decision.value)}
+        name: {**to_builtins(decision), "summary": _format_value(decision.value)}
         for name, decision in (structs.asdict(recipe) | of_mode).items()
         if isinstance(decision, Decision) and decision.reason
     }
 
 
-def recipe_text(facts: Mapping[str, Any]) -> str:
+def format_recipe(facts: Mapping[str, Any]) -> str:
     """Format the result of recipe_facts() as indented lines."""
     width = max((len(fact["summary"]) for fact in facts.values()), default=0)
     return "\n".join(
@@ -143,7 +143,7 @@ def recipe_text(facts: Mapping[str, Any]) -> str:
     )
 
 
-def _summary(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, bool):
         return "on" if value else "off"
     if isinstance(value, dict):

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Protocol, Self, TypeVar
 from trilith.job.model_recipe import ModelRecipe, TrainingMode
 from trilith.model.features.vector import EncodedText
 from trilith.ps.shard.buckets import specs_by_shard
-from trilith.ps.store.description import ModelDescription, describe
+from trilith.ps.store.description import ModelDescription, describe_model
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -86,7 +86,7 @@ class ModelSpec:
         rules = [table.stored_rule for table in self.shards[0].tables]
         return self.train.grain == "example" and "kalman" not in rules
 
-    def fitted(self, learned: TrainedModel, sample: DataSample | None = None) -> Self:
+    def with_stored_model(self, learned: TrainedModel, sample: DataSample | None = None) -> Self:
         """Return a copy that uses the recipe, feature order and slots of a stored model. Raises JobFileError.
 
         sample: The data for the decisions that the stored recipe lacks.
@@ -94,7 +94,7 @@ class ModelSpec:
         if self.builder is None:
             return self
         built = self.builder.build(learned, sample)
-        train = built.mode.applied_to(self.train) if built.mode else self.train
+        train = built.mode.apply_to(self.train) if built.mode else self.train
         return replace(self, **vars(replace(built, train=train, warnings=self.warnings)))
 
     def with_pinned_encoders(self) -> Self:
@@ -104,7 +104,11 @@ class ModelSpec:
         """
         texts = (text for text in self.examples.features.dense if isinstance(text, EncodedText))
         unpinned = tuple(text.name for text in texts if not (text.checksum or text.is_legacy))
-        return self.fitted(TrainedModel(describe(self.shards), unpinned)) if unpinned else self
+        return (
+            self.with_stored_model(TrainedModel(describe_model(self.shards), unpinned))
+            if unpinned
+            else self
+        )
 
     def shard_specs(self, shards: int) -> tuple[ShardSpec, ...]:
         """Return the shard specs for another shard count. Raises SpecError or JobFileError if it is invalid."""
@@ -112,7 +116,7 @@ class ModelSpec:
             return self.shards
         if self.make_shards is not None:
             return self.make_shards(shards)
-        return spread(self.shards, shards)
+        return redistribute_shards(self.shards, shards)
 
     def predictor(
         self, replica: Replica, clock: Clock, weights: WeightSource | None = None
@@ -137,7 +141,7 @@ def source_columns(examples: ExampleSpec, train: TrainSection) -> tuple[str, ...
     return tuple(dict.fromkeys([*examples.columns, *of_metrics, *of_events, *of_labels]))
 
 
-def spread(specs: Sequence[ShardSpec], shards: int) -> tuple[ShardSpec, ...]:
+def redistribute_shards(specs: Sequence[ShardSpec], shards: int) -> tuple[ShardSpec, ...]:
     """Return a model's shard specs, redistributed over another number of shards. Raises SpecError."""
     dense = tuple({variable.name: variable for spec in specs for variable in spec.dense}.values())
     tables = tuple(

@@ -88,9 +88,9 @@ class Plan(JobConfig):
     data_notes: Callable[[Source], Sequence[str]] | None = None
     parses_ids: bool = False
 
-    def fitted(self, learned: TrainedModel, sample: DataSample | None = None) -> Self:
+    def with_stored_model(self, learned: TrainedModel, sample: DataSample | None = None) -> Self:
         """Also reopen the source if the stored model needs more of it."""
-        plan = super().fitted(learned, sample or self.sample)
+        plan = super().with_stored_model(learned, sample or self.sample)
         needs_columns = {*plan.examples.optional_columns} - {*self.examples.optional_columns}
         needs_strings = self.examples.id_columns - plan.examples.id_columns
         if self.open_source is not None and (needs_columns or needs_strings):
@@ -101,7 +101,7 @@ class Plan(JobConfig):
 AnyConfig = TypeVar("AnyConfig", bound=JobConfig)
 
 
-def with_options(spec: AnySpec, *, max_examples: int | None, keep_going: bool) -> AnySpec:
+def with_cli_overrides(spec: AnySpec, *, max_examples: int | None, keep_going: bool) -> AnySpec:
     """Apply command-line overrides to a job configuration. `keep_going` lifts the invalid-record limit."""
     train = spec.train
     if max_examples is not None:

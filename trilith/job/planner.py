@@ -6,28 +6,28 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, TypedDict, Unpack
 
-from trilith.ingest.stream.events import Source, live
-from trilith.job.data_notes.notes import data_notes
+from trilith.ingest.stream.events import Source, as_live
+from trilith.job.data_notes.notes import collect_data_warnings
 from trilith.job.data_sample import DataSample
 from trilith.job.model_spec import source_columns
-from trilith.job.opening.access import admin_section, status_page_section
-from trilith.job.opening.events import events_section
+from trilith.job.opening.access import resolve_admin_section, resolve_status_page_section
+from trilith.job.opening.events import resolve_events_section
 from trilith.job.opening.feedback import check_feedback_path
-from trilith.job.opening.guard import guard_of
+from trilith.job.opening.guard import resolve_guard
 from trilith.job.opening.join import open_join, streams_folder
 from trilith.job.opening.runtime import (
     ProcessCounts,
     check_cluster,
     check_warm_start,
-    cluster_section,
-    impressions_topic,
-    init_section,
-    serve_section,
-    store_section,
+    impressions_producer_factory,
+    resolve_cluster_section,
+    resolve_init_section,
+    resolve_serve_section,
+    resolve_store_section,
 )
 from trilith.job.plan import AnyConfig, JobConfig, Plan
 from trilith.job.recipe.delay import check_waiting_folder
-from trilith.job.schema.compatibility import require
+from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.sources import CsvSource, TsvSource
 from trilith.job.spec_builder import JobSpecBuilder, build_spec, for_stream
@@ -64,7 +64,7 @@ def configure(job: LoadedJob, **options: Unpack[RunOptions]) -> JobConfig:
     return _checked(config, job, options, is_live=False)
 
 
-def resolve(
+def resolve_plan(
     job: LoadedJob,
     *,
     source: Source | None = None,
@@ -107,10 +107,10 @@ def resolve(
         source=source or reopen(config.examples),
         sample=sample,
         open_source=None if source else reopen,
-        data_notes=partial(data_notes, job, config.examples, workers=workers),
+        data_notes=partial(collect_data_warnings, job, config.examples, workers=workers),
         parses_ids=parses_ids,
     )
-    return _checked(plan, job, options, is_live=live(plan.source) is not None)
+    return _checked(plan, job, options, is_live=as_live(plan.source) is not None)
 
 
 def open_for_training(
@@ -122,14 +122,14 @@ def open_for_training(
     follow: bool = False,
     events_at: str | None = None,
 ) -> Source:
-    """Open a job's source with the columns that its examples and metrics need. See resolve()."""
+    """Open a job's source with the columns that its examples and metrics need. See resolve_plan()."""
     from trilith.ingest.sources.id_fields import IdColumns
     from trilith.job.opening.source import open_source
     from trilith.job.opening.stages import open_staged
-    from trilith.worker.metrics.earnings import columns_of
+    from trilith.worker.metrics.earnings import earnings_columns
 
     needed, errors = source_columns(examples, train), ErrorLocations(job.document)
-    optional = dict.fromkeys([*examples.optional_columns, *columns_of(train.metrics.loop)])
+    optional = dict.fromkeys([*examples.optional_columns, *earnings_columns(train.metrics.loop)])
     also = [name for name in optional if name not in needed]
     opened = open_staged
     if parses_ids:
@@ -144,8 +144,8 @@ def _assembled(
 ) -> JobConfig:
     settings, errors = job.settings, ErrorLocations(job.document)
     spread, follow = options.get("spread"), options.get("follow", False)
-    require(job.document)
-    cluster = cluster_section(job, errors, spread)
+    require_compatible(job.document)
+    cluster = resolve_cluster_section(job, errors, spread)
     shards = options.get("shards") if spread is None else cluster.shards
     builder = JobSpecBuilder.of(
         job, shards=shards, base=options.get("base"), is_local=spread is None
@@ -153,17 +153,19 @@ def _assembled(
     if not reads_own_source or settings.join is None:
         spec = builder.new_spec(sample)
     else:
-        from trilith.job.opening.served import loop_of, served_scores
+        from trilith.job.opening.served import resolve_loop_spec, served_scores
 
         served = served_scores(job, builder.train.metrics, follow=follow)
         spec = replace(builder, served=served).new_spec(sample)
-        metrics = replace(spec.train.metrics, loop=loop_of(job, spec.examples.features.recommended))
+        metrics = replace(
+            spec.train.metrics, loop=resolve_loop_spec(job, spec.examples.features.recommended)
+        )
         spec = replace(spec, train=replace(spec.train, metrics=metrics))
-    store = store_section(job, errors, options.get("store"))
-    serve = serve_section(job, errors, None if spread is None else cluster.replicas)
+    store = resolve_store_section(job, errors, options.get("store"))
+    serve = resolve_serve_section(job, errors, None if spread is None else cluster.replicas)
     if follow:
         check_feedback_path(job, errors)
-    init_from = init_section(job, options.get("init_from"))
+    init_from = resolve_init_section(job, options.get("init_from"))
     check_warm_start(init_from, store, errors)
     workers = spec.train.workers if spread is None else cluster.workers
     return JobConfig(
@@ -171,16 +173,16 @@ def _assembled(
         serve=serve,
         store=store,
         init_from=init_from,
-        admin=admin_section(job, errors),
-        status_page=status_page_section(job, errors),
+        admin=resolve_admin_section(job, errors),
+        status_page=resolve_status_page_section(job, errors),
         tracing=settings.tracing,
-        guard=guard_of(job, errors),
-        events=events_section(job, errors),
+        guard=resolve_guard(job, errors),
+        events=resolve_events_section(job, errors),
         streams=streams_folder(job) if settings.events or settings.join else None,
         actions="actions" if settings.join is None else settings.join.actions,
         cluster=cluster,
         open_join=None if settings.join is None else partial(open_join, job, workers=workers),
-        open_topic=impressions_topic(job, errors),
+        open_topic=impressions_producer_factory(job, errors),
         follow_model=partial(_followed_model, host=job),
     )
 
@@ -190,7 +192,7 @@ def _checked(config: AnyConfig, job: LoadedJob, options: RunOptions, *, is_live:
     on_cluster = options.get("spread") is not None
     if on_cluster:
         if config.needs_local_shard:
-            require(job.document, "cluster without Kalman")
+            require_compatible(job.document, "cluster without Kalman")
         check_cluster(config, ErrorLocations(job.document))
     config = for_stream(config, job, is_live=is_live, on_cluster=on_cluster)
     check_waiting_folder(config, job)
@@ -198,6 +200,6 @@ def _checked(config: AnyConfig, job: LoadedJob, options: RunOptions, *, is_live:
 
 
 def _followed_model(source: ModelSource, host: LoadedJob) -> FollowedModel:
-    from trilith.job.opening.followed_model import followed_model
+    from trilith.job.opening.followed_model import describe_followed_model
 
-    return followed_model(source, build_spec, host)
+    return describe_followed_model(source, build_spec, host)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from trilith.base.formatting import size
+from trilith.base.formatting import format_bytes
 from trilith.ps.table.memory import row_bytes, rows_budget
 from trilith.serving.replica.row_store import ServingTable
 
@@ -37,7 +37,7 @@ def shared_rows_budget(
         in_replicas = roles.count("replica") * max(ratios, default=0) * shards / parts
         if (copies := roles.count("shard") + in_replicas) and [*roles] != ["shard"]:
             left = max(memory_bytes - _EMPTY_PROCESS_BYTES * (len(roles) - 1), memory_bytes // 4)
-            peak = _reload_peak(parts, shards) if in_replicas else 1.0
+            peak = _reload_peak_factor(parts, shards) if in_replicas else 1.0
             budgets.append(math.ceil(rows_budget(left, peak) / copies))
     return min(budgets, default=None)
 
@@ -55,7 +55,7 @@ def check_replica_memory(
         for table in spec.tables
         if table.is_served
     ]
-    embeddings = [(table, row_size) for table, row_size in served if not table.is_state]
+    embeddings = [(table, row_size) for table, row_size in served if not table.is_state_table]
     most = len(plan.shards) * sum(
         (table.capacity_rows or math.inf) * row_size for table, row_size in embeddings
     )
@@ -68,20 +68,24 @@ def check_replica_memory(
     now = sum(stored.get(table.name, 0) * row_size for table, row_size in served)
     model = max(now, most if most < math.inf else 0)
 
-    def room(parts: int) -> int:
-        return rows_budget(needs.replica.memory_bytes or 0, _reload_peak(parts, cluster.shards))
+    def budget_bytes(parts: int) -> int:
+        return rows_budget(
+            needs.replica.memory_bytes or 0, _reload_peak_factor(parts, cluster.shards)
+        )
 
-    if model > room(parts := plan.serve.parts) * parts:
-        enough = math.ceil(model / room(cluster.shards))
-        enough = next((n for n in range(parts, cluster.shards) if model <= room(n) * n), enough)
+    if model > budget_bytes(parts := plan.serve.parts) * parts:
+        enough = math.ceil(model / budget_bytes(cluster.shards))
+        enough = next(
+            (n for n in range(parts, cluster.shards) if model <= budget_bytes(n) * n), enough
+        )
         errors.reject(
             ("cluster", "resources", "replica", "memory"),
-            f"a replica has room for {size(room(parts))} of rows, but the served model "
-            f"{'has' if model == now else 'can grow to'} {size(model)}; raise this memory, set serve.parts "
+            f"a replica has room for {format_bytes(budget_bytes(parts))} of rows, but the served model "
+            f"{'has' if model == now else 'can grow to'} {format_bytes(model)}; raise this memory, set serve.parts "
             f"to {enough}, or shrink the model with served_as or train.memory",
         )
 
 
-def _reload_peak(parts: int, shards: int) -> float:
+def _reload_peak_factor(parts: int, shards: int) -> float:
     """Return a replica's memory while it serves its rows and reloads one shard, as a multiple of its rows."""
     return 1 + min(parts / shards, 1)

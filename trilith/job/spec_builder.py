@@ -8,23 +8,23 @@ from typing import TYPE_CHECKING, Self
 
 from trilith.job.model_recipe import RecipeInputs
 from trilith.job.model_spec import AnySpec, ModelSpec, TrainedModel
-from trilith.job.opening.base import bases_of
+from trilith.job.opening.base import open_base_models
 from trilith.job.opening.guard import column_checks
-from trilith.job.opening.join import join_spec
-from trilith.job.opening.runtime import train_section
-from trilith.job.recipe.calibration import calibration_of
+from trilith.job.opening.join import resolve_join_spec
+from trilith.job.opening.runtime import resolve_train_section
+from trilith.job.recipe.calibration import resolve_calibration
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.definition import definition_of
-from trilith.job.recipe.delay import delay_of, with_delay
+from trilith.job.recipe.definition import model_definition
+from trilith.job.recipe.delay import resolve_delay, with_delay
 from trilith.job.recipe.examples import (
-    event_time_of,
-    explode_of,
-    feature_spec,
-    label_of,
-    named_features,
+    build_feature_spec,
+    features_with_stored_names,
+    resolve_event_time,
+    resolve_explode,
+    resolve_label,
 )
-from trilith.job.recipe.feature_slots import feature_slots
-from trilith.job.recipe.negatives import sampling_of
+from trilith.job.recipe.feature_slots import assign_slots
+from trilith.job.recipe.negatives import resolve_negative_sampling
 from trilith.job.recipe.recommender import (
     check_recommender,
     impression_reader,
@@ -32,11 +32,11 @@ from trilith.job.recipe.recommender import (
     with_recommender_tables,
 )
 from trilith.job.recipe.resolve import resolve_recipe, stored_recipe
-from trilith.job.recipe.shards import shard_specs
-from trilith.job.recipe.slate_roles import shown_feature
+from trilith.job.recipe.shards import build_shard_specs
+from trilith.job.recipe.slate_roles import slate_item_feature
 from trilith.job.recipe.state import with_enrichers, with_state_tables
-from trilith.job.recipe.training_mode import training_mode
-from trilith.job.schema.compatibility import require, setting_warnings
+from trilith.job.recipe.training_mode import decide_training_mode
+from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.document import ErrorLocations
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.features.spec import FeatureSpec, describe_features
@@ -63,7 +63,7 @@ def build_spec(job: LoadedJob, base: ModelSource | None = None) -> ModelSpec:
 
     base: Overrides the job file of the base model.
     """
-    require(job.document)
+    require_compatible(job.document)
     return for_stream(JobSpecBuilder.of(job, base=base).new_spec(None), job)
 
 
@@ -107,7 +107,7 @@ class JobSpecBuilder:
         """Check the keys that concern the model, and open its base model. Raises JobFileError."""
         errors = ErrorLocations(job.document)
         check_recommender(job, errors)
-        join_spec(job, errors)
+        resolve_join_spec(job, errors)
         if job.settings.stages is not None:
             from trilith.job.opening.stages import check_stages
 
@@ -115,9 +115,9 @@ class JobSpecBuilder:
         return cls(
             # The environment may hold secrets, and the model needs none.
             replace(job, environment={}),
-            replace(train_section(job, errors), delay=delay_of(job, errors)),
+            replace(resolve_train_section(job, errors), delay=resolve_delay(job, errors)),
             job.settings.train.shards if shards is None else shards,
-            bases_of(job, errors, build_spec, base),
+            open_base_models(job, errors, build_spec, base),
             is_local,
         )
 
@@ -125,7 +125,7 @@ class JobSpecBuilder:
         """Return the spec of a new model, whose metrics know which feature identifies a slate's items."""
         spec, metrics = self.build(None, sample), self.train.metrics
         slate = None if self.job.settings.explode else metrics.impression_column
-        shown = shown_feature(self.job, spec.examples.features, slate, sample)
+        shown = slate_item_feature(self.job, spec.examples.features, slate, sample)
         return replace(spec, train=replace(spec.train, metrics=replace(metrics, shown=shown)))
 
     def build(self, learned: TrainedModel | None, sample: DataSample | None) -> ModelSpec:
@@ -142,35 +142,38 @@ class JobSpecBuilder:
             is_new=learned is None or learned.is_other,
         )
         stored = described.features if (described := own or base) else None
-        slots = feature_slots(job.settings.features, stored)
-        features = feature_spec(job, slots, errors, learned, stored)
+        slots = assign_slots(job.settings.features, stored)
+        features = build_feature_spec(job, slots, errors, learned, stored)
         with errors.located_at("label"):
-            label = label_of(job, errors)
+            label = resolve_label(job, errors)
         recipe, features = resolve_recipe(given, features, label)
         features = with_enrichers(job, features)
         defaults = Defaults(job, learned, recipe)
         if bases is not None:
             with errors.located_at("base"):
-                bases = bases.beneath(describe_features(features))
+                bases = bases.with_features(describe_features(features))
                 bases.check()
-        stages: dict[str, object] = {BASE: bases, SCALING: calibration_of(job, features, errors)}
+        stages: dict[str, object] = {
+            BASE: bases,
+            SCALING: resolve_calibration(job, features, errors),
+        }
         with errors.located_at("model"):
             layout = with_item_attributes(features)
-            make_model = defaults.model_maker(layout, features.statistics, stages)
+            make_model = defaults.model_factory(layout, features.statistics, stages)
             model = make_model()
         weight, checks = job.settings.weight, column_checks(job, errors)
         wanted = [*features.columns, *label.columns, *self.train.metrics.columns]
         wanted += [] if weight is None else [weight.column]
-        wanted += [*checks, *features.counted_numbers]
-        explode = explode_of(job, wanted, features, errors)
+        wanted += [*checks, *features.averaged_columns]
+        explode = resolve_explode(job, wanted, features, errors)
         examples = ExampleSpec(
             features,
             label,
-            event_time_of(job, errors),
+            resolve_event_time(job, errors),
             explode,
-            named_features(job, features),
+            features_with_stored_names(job, features),
             weight,
-            sampling_of(job),
+            resolve_negative_sampling(job),
             checks,
             served=self.served,
             impressions=impression_reader(features, model),
@@ -178,17 +181,17 @@ class JobSpecBuilder:
         )
         make_shards = _ShardFactory(defaults, features, make_model, self.train.unique)
         shards = make_shards(self.shards, model)
-        mode = training_mode(given, recipe, features, shards, is_local=self.is_local)
+        mode = decide_training_mode(given, recipe, features, shards, is_local=self.is_local)
         return ModelSpec(
             name=job.name,
             examples=examples,
             make_model=make_model,
             shards=shards,
-            train=mode.applied_to(self.train),
+            train=mode.apply_to(self.train),
             recommend=job.settings.serve.recommend,
             recipe=recipe,
             mode=mode,
-            definition=Definition(json.dumps(definition_of(job, recipe)), str(job.code_folder)),
+            definition=Definition(json.dumps(model_definition(job, recipe)), str(job.code_folder)),
             make_shards=make_shards,
             builder=self,
         )
@@ -206,7 +209,7 @@ class _ShardFactory:
     def __call__(self, shards: int, model: Model | None = None) -> tuple[ShardSpec, ...]:
         model, features = model or self.make_model(), self.features
         if len(features.tables) > 1:
-            require(self.defaults.job.document, "several tables")
-        specs = shard_specs(self.defaults, features, model, shards)
+            require_compatible(self.defaults.job.document, "several tables")
+        specs = build_shard_specs(self.defaults, features, model, shards)
         specs = with_recommender_tables(specs, features, model)
         return with_state_tables(specs, features, self.unique, self.defaults.learned)

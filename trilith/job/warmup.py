@@ -16,9 +16,9 @@ from trilith.base.jit.parallel import run_compiling
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.id_fields import warm_up_id_fields
 from trilith.ingest.sources.ordered import OrderedReader
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, live
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live
 from trilith.job.plan import Plan
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.errors import FeatureError
 from trilith.model.features.lookup import LookupBuilder
@@ -28,7 +28,7 @@ from trilith.model.pipeline import Pipeline
 from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.exposure import Exposure
 from trilith.model.recommender.retrieval_logs import retrieval_logs
-from trilith.model.stages.stacking import stacking_of
+from trilith.model.stages.stacking import get_stacking
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push
 from trilith.ps.optimizers.stacking import warm_up_stacking
@@ -36,15 +36,15 @@ from trilith.ps.server.warmup import synthetic_fids
 from trilith.ps.shard.buckets import specs_by_shard
 from trilith.ps.shard.delay import warm_up_compensation
 from trilith.ps.shard.shard import Shard
-from trilith.ps.state.tables import keep_embeddings
+from trilith.ps.state.tables import ensure_embeddings
 from trilith.ps.stream import Span
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.learners import Ready
 from trilith.worker.metrics.progressive import ProgressiveMetrics
-from trilith.worker.stages import Stages
+from trilith.worker.stages import StageTimer
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import CountedExamples, Prepared
+from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -117,31 +117,31 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
         enrichers=features.enrichers,
         logs=retrieval_logs(features),
         item=features.recommended or "",
-        exposure=Exposure.of(features),
+        exposure=Exposure.from_spec(features),
     )
     if features.recommended is not None and plan.examples.update_rule is not None:
-        keep_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
+        ensure_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
     groups = [shards]
     if train.grain == "example" and len(shards) > 1:
         # If a shard already has the batches, the learner trains a copy, as it does for remote shards.
         ahead = [Shard(spec) for spec in specs]
         ahead[0].push(Push((Span("warm-up", 0, 2 * _ROWS),), 0))
         groups = [shards, ahead] if is_alone else [ahead]
-    factory = LearnerFactory(model, layout, settings, Stages(ManualClock()))
-    heads, numbers = len(plan.examples.label.loss.heads), len(features.counted_numbers)
+    factory = LearnerFactory(model, layout, settings, StageTimer(ManualClock()))
+    heads, numbers = len(plan.examples.label.loss.heads), len(features.averaged_columns)
     for group in groups:
         learner = factory.make_learner(RoutingClient(group))
         warm_up_learner(learner, layout, heads, numbers, plan.examples.impressions)
-    if Pipeline.of(model).is_layered and duty != "shard":
+    if Pipeline.from_model(model).is_layered and duty != "shard":
         warm_up_layers()
-    is_stacked = stacking_of(model) is not None or CLICKS in model.dense_shapes()
+    is_stacked = get_stacking(model) is not None or CLICKS in model.dense_shapes()
     if is_stacked and (is_alone or duty == "shard"):
         warm_up_stacking()
     if plan.train.metrics.frozen_s is not None and is_alone:
         frozen = FrozenModel(plan.train.metrics.frozen_s, plan.make_model(), layout)
-        frozen.begin(shards)
+        frozen.reset(shards)
         frozen.freeze()
-        frozen.predict(select(_synthetic(layout, 0), np.arange(1)))
+        frozen.predict(select_rows(_synthetic_batch(layout, 0), np.arange(1)))
     for shard in groups[-1] if duty != "worker" else ():
         shard.export(sealed_us=0)
         shard.expire(now_s=0, budget_rows=1)
@@ -173,7 +173,7 @@ def _warm_up_metrics(spec: MetricsSpec) -> None:
 def warm_up_reading(plan: Plan) -> None:
     """Compile the kernels of a process that only prepares batches for other processes."""
     layout = plan.examples.features.layout
-    LookupBuilder(layout.tables).build(_synthetic(layout, 0))
+    LookupBuilder(layout.tables).build(_synthetic_batch(layout, 0))
     _extract_first_rows(plan)
 
 
@@ -192,12 +192,12 @@ def _warm_up_replica_tables(shard: ShardSpec) -> None:
 
 def _warm_up_predictions(plan: JobConfig, specs: Sequence[ShardSpec]) -> None:
     """Compile the prediction kernels by predicting from an empty, temporary replica."""
-    from trilith.serving.replica.served_blocks import replica_of
+    from trilith.serving.replica.served_blocks import build_replica
     from trilith.serving.server.handlers import ModelHandlers
     from trilith.serving.server.metrics import ServingMetrics
 
     clock, config = ManualClock(0), plan.serve
-    replica = replica_of(specs, clock, make_model=plan.make_model)
+    replica = build_replica(specs, clock, make_model=plan.make_model)
     for spec in specs:
         replica.apply(Shard(spec).seal(sealed_us=0))
     predictor = plan.predictor(replica, clock)
@@ -232,7 +232,11 @@ def _extract_first_rows(plan: JobConfig) -> None:
         if plan.examples.explode is not None:
             columns = plan.examples.explode.explode(columns.slice(0, _ROWS)).columns
         plan.examples.assemble(columns, np.zeros(columns.num_rows, np.int64))
-    if plan.parses_ids and plan.examples.id_columns and (has_more or live(plan.source) is not None):
+    if (
+        plan.parses_ids
+        and plan.examples.id_columns
+        and (has_more or as_live(plan.source) is not None)
+    ):
         warm_up_id_fields()
 
 
@@ -250,28 +254,28 @@ def warm_up_learner(
     """
     lookups = LookupBuilder(layout.tables)
     for step in range(2):
-        batch = _synthetic(layout, step, heads)
+        batch = _synthetic_batch(layout, step, heads)
         if step and batch.labels is not None:
             batch.labels[:] = 1  # a recommender only counts positive events
         if impressions is not None:
-            batch = replace(batch, impressions=np.zeros_like(impressions.none(_ROWS)))
+            batch = replace(batch, impressions=np.zeros_like(impressions.blank_values(_ROWS)))
         indexes, numbers = np.arange(_ROWS), np.zeros((_ROWS, counted_numbers))
         seen = CountedExamples(
             batch, indexes, indexes, numbers=numbers if counted_numbers else None
         )
-        prepared = Prepared(_no_records(), batch, seen=seen)
-        learner.offer(Ready(prepared, lookups.build(batch)))
-        learner.advance()
+        prepared = PreparedBatch(_empty_micro_batch(), batch, seen=seen)
+        learner.enqueue(Ready(prepared, lookups.build(batch)))
+        learner.train_next()
         learner.collect()
 
 
-def _no_records() -> MicroBatch:
+def _empty_micro_batch() -> MicroBatch:
     nothing = np.empty(0, dtype=np.int64)
     empty = pa.RecordBatch.from_pylist([], schema=pa.schema([]))
     return MicroBatch(0, 0, ("warm-up",), (0,), None, nothing, empty, nothing)
 
 
-def _synthetic(layout: FeatureLayout, step: int, heads: int = 0) -> Batch:
+def _synthetic_batch(layout: FeatureLayout, step: int, heads: int = 0) -> Batch:
     identities = np.arange(_ROWS, dtype=np.uint64)
     columns = {}
     for field in layout.fields:
@@ -293,10 +297,10 @@ def _warm_up_store(spec: ShardSpec) -> None:
     """Compile the checkpoint kernels by saving, merging, compacting and restoring a synthetic shard."""
     from trilith.ps.block.block import Cursor
     from trilith.ps.block.merge import merge_blocks
-    from trilith.ps.server.rollback import compared
+    from trilith.ps.server.rollback import compare_table
     from trilith.ps.store.block_file import write_block
     from trilith.ps.store.compaction import compact
-    from trilith.ps.store.description import describe
+    from trilith.ps.store.description import describe_model
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.opening import open_location
     from trilith.ps.store.restore import restore_shards
@@ -318,7 +322,7 @@ def _warm_up_store(spec: ShardSpec) -> None:
             manifest = Manifest(
                 at=Cursor(chain.cursor.epoch, 0),
                 model=spec.model,
-                description=describe([spec]),
+                description=describe_model([spec]),
                 shards=(way,),
                 positions={},
                 event_ts_us=0,
@@ -327,5 +331,5 @@ def _warm_up_store(spec: ShardSpec) -> None:
             [restored] = restore_shards(location, manifest, [spec])
         names = [table.name for table in spec.tables]
         for name in names:  # a checkpoint may also remove expired rows
-            compared(restored.table(name), restored.table(name).export())
+            compare_table(restored.table(name), restored.table(name).export())
             restored.table(name).remove(np.ones(1, np.uint64))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.model.products import FLOAT32, Products
+from trilith.model.products import FLOAT32, LayerProducts
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -36,7 +36,7 @@ class FidColumn:
         """Return a column of `size` examples that have no feature IDs."""
         return FidColumn(np.empty(0, np.uint64), np.zeros(size + 1, np.int64))
 
-    def part(self, rows: slice) -> FidColumn:
+    def slice(self, rows: slice) -> FidColumn:
         """Return a view of a contiguous range of examples."""
         if self.offsets is None:
             return FidColumn(self.fids[rows])
@@ -60,7 +60,7 @@ class FidColumn:
         within = np.arange(offsets[-1]) - np.repeat(offsets[:-1], lengths)
         return FidColumn(self.fids[np.repeat(begins, lengths) + within], offsets)
 
-    def only(self, kept: Bool) -> FidColumn:
+    def filter_ids(self, kept: Bool) -> FidColumn:
         """Return a multi-valued column with only the IDs that the mask `kept` (bool[m]) selects."""
         if kept.all():
             return self
@@ -68,12 +68,12 @@ class FidColumn:
         np.cumsum(kept, out=before[1:])
         return FidColumn(self.fids[kept], before[self.offsets])
 
-    def replaced(self, rows: Bool, other: FidColumn) -> FidColumn:
+    def with_rows_replaced(self, rows: Bool, other: FidColumn) -> FidColumn:
         """Return the column with the IDs of `other` for the examples that the mask `rows` selects."""
-        return FidColumn.concatenated([self, other]).take(np.arange(len(rows)) + rows * len(rows))
+        return FidColumn.concatenate([self, other]).take(np.arange(len(rows)) + rows * len(rows))
 
     @staticmethod
-    def concatenated(columns: Sequence[FidColumn]) -> FidColumn:
+    def concatenate(columns: Sequence[FidColumn]) -> FidColumn:
         fids = np.concatenate([column.fids for column in columns])
         if all(column.offsets is None for column in columns):
             return FidColumn(fids)
@@ -96,7 +96,7 @@ class ColumnSlices(Mapping[str, FidColumn]):
     def __getitem__(self, name: str) -> FidColumn:
         view = self._views.get(name)
         if view is None:
-            view = self._views[name] = self.whole[name].part(self.rows)
+            view = self._views[name] = self.whole[name].slice(self.rows)
         return view
 
     def __iter__(self) -> Iterator[str]:
@@ -112,7 +112,7 @@ class IdTexts(NamedTuple):
     fids: U64
     texts: npt.NDArray[np.object_]
 
-    def among(self, fids: U64) -> IdTexts:
+    def subset(self, fids: U64) -> IdTexts:
         """Return only the entries whose feature IDs are in `fids`."""
         places = np.flatnonzero(np.isin(self.fids, fids))
         return IdTexts(self.fids[places], self.texts[places])
@@ -128,7 +128,7 @@ class Batch:
     spans: The ranges of stream offsets that the batch covers, including rejected records.
     ingest_us: The time at which the batch was read.
     names: The original ID strings, for features that store them.
-    exact: The unrounded values of FeatureSpec.filtered_numbers, complex128[size, k].
+    exact: The unrounded values of FeatureSpec.filterable_numerics, complex128[size, k].
     ranks: The rank of each example's partition (ps.state.event_order), int64[size]. Defaults to 0.
     served: The predictions that were served before the labels arrived, shaped like `labels`; NaN if unknown.
     hashes: The hashes by which the metrics detect copies of a row (worker.metrics.repeats), uint64[size].
@@ -160,15 +160,15 @@ class Batch:
             weights = np.clip(weights, 2.0**-16, 2.0**24) * (weights > 0)
         if self.sampling is None or self.sampling.correction == "weight":
             return weights
-        counts = self.sampling.counts(labels)
+        counts = self.sampling.sampling_weights(labels)
         return counts if weights is None else counts * weights
 
-    def part(self, rows: slice, spans: Spans) -> Batch:
+    def slice(self, rows: slice, spans: Spans) -> Batch:
         """Return a view of a contiguous range of examples. `spans` are the stream offsets of that range."""
         columns = ColumnSlices(self.columns, self.size, rows)
         names = self.names
         if names is not None:
-            names = names.among(np.concatenate([column.fids for column in columns.values()]))
+            names = names.subset(np.concatenate([column.fids for column in columns.values()]))
         return Batch(
             size=rows.stop - rows.start,
             columns=columns,
@@ -203,7 +203,7 @@ class Lookup:
     inverse: Mapping[str, I64]
     whole: I64 | None = None
 
-    def places(self, names: Sequence[str]) -> I64:
+    def inverse_index(self, names: Sequence[str]) -> I64:
         """Return the concatenated inverse indices of the named features. Do not modify the result."""
         if self.whole is not None and [*names] == [*self.inverse]:
             return self.whole
@@ -222,7 +222,7 @@ class Inputs:
     lookups: Mapping[str, Lookup]
     rows: Mapping[str, F32]
     dense: Mapping[str, F32]
-    products: Products = FLOAT32
+    products: LayerProducts = FLOAT32
 
     @property
     def numbers(self) -> F32:

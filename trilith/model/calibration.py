@@ -32,11 +32,11 @@ class NegativeSampling:
             )
 
     @property
-    def shift(self) -> float:
+    def logit_shift(self) -> float:
         """The offset added to the model's logits to calibrate them for the unsampled stream."""
         return float(np.log(self.rate)) if self.correction == "log_odds" else 0.0
 
-    def counts(self, labels: F32) -> F32:
+    def sampling_weights(self, labels: F32) -> F32:
         """Return the inverse sampling probability of each example: 1 for positives, 1 / rate otherwise."""
         return np.where(labels > 0, np.float32(1), np.float32(1 / self.rate))
 

@@ -6,7 +6,7 @@ also used in reverse (Mitchell et al. 2022), so two interacting features share t
 exact for logistic regression and factorization machines, and an estimate for deep models. The contributions
 always sum exactly.
 
-An absent categorical feature is a row of zeros, and an absent number is treated as missing (Numeric.unknown).
+An absent categorical feature is a row of zeros, and an absent number is treated as missing (Numeric.neutral_input).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import FidColumn, Inputs, Lookup
 from trilith.model.errors import ModelError
 from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK
@@ -77,7 +77,7 @@ def explain(
     orders: The number of random feature orders, each also used in reverse. Very large examples use fewer.
     The result is deterministic for a given seed. Raises ModelError if the example has too many IDs.
     """
-    masked = _Masked(model, inputs, layout, unknown_inputs)
+    masked = _MaskedPredictor(model, inputs, layout, unknown_inputs)
     n = len(masked.names)
     affordable = _MOST_IN_ALL // ((n + 1) * masked.occurrences)
     if affordable == 0:
@@ -119,7 +119,7 @@ class ForwardModel(Protocol):
         ...
 
 
-class _Masked:
+class _MaskedPredictor:
     """Computes one example's logit with some features masked out. `occurrences` is its number of IDs."""
 
     def __init__(
@@ -146,10 +146,10 @@ class _Masked:
 
     def _forward(self, there: Bool) -> F32:
         size = len(there)
-        batch = select(self._inputs.batch, np.zeros(size, np.int64))
+        batch = select_rows(self._inputs.batch, np.zeros(size, np.int64))
         known = np.repeat(there[:, len(self._fields) :], self._sizes, axis=1)
         columns = {
-            field.name: _masked(
+            field.name: _mask_ids(
                 self._inputs.batch.columns[field.name], field.slot, there[:, number]
             )
             for number, field in enumerate(self._fields)
@@ -170,7 +170,7 @@ class _Masked:
         return logits.copy()
 
 
-def _masked(column: FidColumn, slot: int, there: Bool) -> FidColumn:
+def _mask_ids(column: FidColumn, slot: int, there: Bool) -> FidColumn:
     """Repeat one example's IDs once per entry of `there` (bool[k]), as unknown IDs for the False entries."""
     unknown = np.uint64(slot << IDENTITY_BITS | IDENTITY_MASK)
     fids = np.where(there[:, None], column.fids[None, :], unknown).reshape(-1)

@@ -16,7 +16,7 @@ def import_extra(module: str, extra: str, what: str) -> Any:
         raise MissingExtraError(extra, what) from error
 
 
-def session_of(model: bytes | str, extra: str) -> Any:
+def onnx_session(model: bytes | str, extra: str) -> Any:
     """Create a single-threaded, fork-safe ONNX Runtime session. Raises MissingExtraError if unavailable."""
     runtime = import_extra("onnxruntime", extra, "running an ONNX model")
     runtime.disable_telemetry_events()

@@ -22,16 +22,22 @@ import pyarrow as pa
 import pyarrow.types as pt
 from xxhash import xxh3_64_intdigest
 
-from trilith.model.columns.arrow import dictionary, filled_words, nulls, take, text_buffers
-from trilith.model.columns.canonical import BOOLEANS, canonical_text, is_integer_text, text_of
+from trilith.model.columns.arrow import (
+    dictionary_encode,
+    filled_int64,
+    nulls,
+    take_rows,
+    text_buffers,
+)
+from trilith.model.columns.canonical import BOOLEANS, as_string, canonical_text, is_integer_text
 from trilith.model.columns.missing import PLACEHOLDERS, USUAL_MISSING
 from trilith.model.errors import FeatureError
-from trilith.model.kernels.fids import ALIAS_SLOTS, fids_of_texts, fids_of_words
+from trilith.model.kernels.fids import ALIAS_SLOTS, integers_to_fids, texts_to_fids
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I64, U64, Bool
     from trilith.model.columns.arrow import Column
-    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.columns.missing import MissingStrings
 
 IDENTITY_BITS = 48
 IDENTITY_MASK = (1 << IDENTITY_BITS) - 1
@@ -39,7 +45,7 @@ SLOTS = 1 << 16
 MISSING_IDENTITY = xxh3_64_intdigest(b"") & IDENTITY_MASK
 
 
-def fid(slot: int, identity: int | str | None) -> int:
+def make_fid(slot: int, identity: int | str | None) -> int:
     """Return the feature ID of one value in a slot. None stands for the missing value.
 
     Raises FeatureError if the slot is outside 0..65535.
@@ -48,16 +54,16 @@ def fid(slot: int, identity: int | str | None) -> int:
     return int(column_fids(slot_prefix(f"slot {slot}", slot), column)[0])
 
 
-def identity_of(value: object) -> int | None:
+def value_identity(value: object) -> int | None:
     """Return the identity of a Python value, given the usual missing values. Return None for unusual types."""
     if type(value) is int and 0 <= value <= IDENTITY_MASK:
         return value
     if value is not None and not isinstance(value, str | int | float | np.integer | np.bool_):
         return None
-    text = text_of(value) or ""
+    text = as_string(value) or ""
     if not text.isascii() and not text.isprintable():
         return None  # it may have surrogates
-    return MISSING_IDENTITY if text in USUAL_MISSING.texts else _identity(canonical_text(text))
+    return MISSING_IDENTITY if text in USUAL_MISSING.texts else _to_identity(canonical_text(text))
 
 
 def slot_prefix(feature: str, slot: int) -> np.uint64:
@@ -70,28 +76,28 @@ def slot_prefix(feature: str, slot: int) -> np.uint64:
 def integer_fids(prefix: np.uint64, words: I64) -> U64:
     """Return the feature IDs (uint64[n]) of integer values. Pass uint64 values viewed as int64."""
     out = np.empty(len(words), np.uint64)
-    fids_of_words(words.view(np.uint64), prefix, out)
+    integers_to_fids(words.view(np.uint64), prefix, out)
     return out
 
 
-def column_fids(prefix: np.uint64, column: Column, missing: MissingTexts = USUAL_MISSING) -> U64:
+def column_fids(prefix: np.uint64, column: Column, missing: MissingStrings = USUAL_MISSING) -> U64:
     """Return the feature IDs (uint64[n]) of an integer, string, dictionary or null column.
 
     prefix: The slot's prefix. Convert other column types with model.columns.values.identifiers first.
     """
     kind = column.type
     if pt.is_integer(kind):
-        fids = integer_fids(prefix, filled_words(column))
+        fids = integer_fids(prefix, filled_int64(column))
         if column.null_count:
             fids[nulls(column)] = missing_fid(prefix)
     elif pt.is_dictionary(kind):
-        values, codes = dictionary(column)
+        values, codes = dictionary_encode(column)
         return np.append(column_fids(prefix, values, missing), missing_fid(prefix))[codes]
     elif pt.is_null(kind):
         return np.full(len(column), missing_fid(prefix), np.uint64)
     else:
         fids = _text_fids(prefix, column, missing)
-    numbers = _missing_numbers(missing)
+    numbers = _missing_integer_identities(missing)
     if len(numbers):
         fids[np.isin(fids, numbers | prefix)] = missing_fid(prefix)
     return fids
@@ -111,10 +117,10 @@ def is_anonymous(fids: U64) -> Bool:
 
 @cache
 def _anonymous_identities() -> U64:
-    return np.array(sorted(map(_identity, ("", *PLACEHOLDERS))), np.uint64)
+    return np.array(sorted(map(_to_identity, ("", *PLACEHOLDERS))), np.uint64)
 
 
-def _identity(canonical: str) -> int:
+def _to_identity(canonical: str) -> int:
     """Return the low 48 bits of the feature ID for a value's canonical string."""
     if is_integer_text(canonical) and len(canonical) <= 20:
         value = int(canonical)
@@ -125,38 +131,38 @@ def _identity(canonical: str) -> int:
     return xxh3_64_intdigest(canonical.encode()) & IDENTITY_MASK
 
 
-def _text_fids(prefix: np.uint64, column: Column, missing: MissingTexts) -> U64:
+def _text_fids(prefix: np.uint64, column: Column, missing: MissingStrings) -> U64:
     n = len(column)
     fids = np.empty(n, np.uint64)
     if n == 0:
         return fids
     other = np.empty(n, np.bool_)
     starts, text = text_buffers(column)
-    others = fids_of_texts(starts, text, prefix, missing_fid(prefix), aliases(missing), fids, other)
+    others = texts_to_fids(starts, text, prefix, missing_fid(prefix), aliases(missing), fids, other)
     if column.null_count:  # the text buffer of a null need not be empty
         absent = nulls(column)
         fids[absent] = missing_fid(prefix)
         other &= ~absent
     if others:
         rows = np.flatnonzero(other)
-        texts: list[Any] = take(column, rows).to_pylist()
-        identities = [_identity(canonical_text(text)) for text in texts]
+        texts: list[Any] = take_rows(column, rows).to_pylist()
+        identities = [_to_identity(canonical_text(text)) for text in texts]
         fids[rows] = np.array(identities, np.uint64) | prefix
     return fids
 
 
 @cache
-def _missing_numbers(missing: MissingTexts) -> U64:
+def _missing_integer_identities(missing: MissingStrings) -> U64:
     """Return the low 48 ID bits of the integers configured as missing values. The default is none."""
     whole = [canonical_text(text) for text in missing.texts]
-    return np.array([_identity(text) for text in whole if is_integer_text(text)], np.uint64)
+    return np.array([_to_identity(text) for text in whole if is_integer_text(text)], np.uint64)
 
 
 @cache
-def aliases(missing: MissingTexts) -> U64:
+def aliases(missing: MissingStrings) -> U64:
     """Build the hash table that maps missing-value strings and boolean spellings to their standard IDs."""
-    means = {_identity(word): _identity(value) for word, value in BOOLEANS.items()}
-    gone = {_identity(canonical_text(text)) for text in missing.texts if text}
+    means = {_to_identity(word): _to_identity(value) for word, value in BOOLEANS.items()}
+    gone = {_to_identity(canonical_text(text)) for text in missing.texts if text}
     means = {word: MISSING_IDENTITY if value in gone else value for word, value in means.items()}
     means |= dict.fromkeys(gone, MISSING_IDENTITY)
     if 2 * len(means) > ALIAS_SLOTS:

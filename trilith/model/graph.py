@@ -1,4 +1,4 @@
-"""A small builder that a model's graph() method uses to express its forward pass in ONNX.
+"""A small builder that a model's to_onnx() method uses to express its forward pass in ONNX.
 
 Values support array-style operators. The onnx library is imported only when a graph is created.
 """
@@ -31,43 +31,43 @@ class Value:
     graph: Graph
     name: str
 
-    def then(self, operator: str, *others: Any, **attributes: Any) -> Value:
+    def apply(self, operator: str, *others: Any, **attributes: Any) -> Value:
         """Apply an ONNX operator to this tensor and `others`."""
-        return self.graph.node(operator, self, *others, **attributes)
+        return self.graph.add_node(operator, self, *others, **attributes)
 
     def __add__(self, other: Any) -> Value:
-        return self.then("Add", other)
+        return self.apply("Add", other)
 
     def __sub__(self, other: Any) -> Value:
-        return self.then("Sub", other)
+        return self.apply("Sub", other)
 
     def __mul__(self, other: Any) -> Value:
-        return self.then("Mul", other)
+        return self.apply("Mul", other)
 
     def __matmul__(self, other: Any) -> Value:
-        return self.then("MatMul", other)
+        return self.apply("MatMul", other)
 
     def scaled(self, factor: Any, offset: Any) -> Value:
-        return self.then("Mul", factor).then("Add", offset)
+        return self.apply("Mul", factor).apply("Add", offset)
 
     def sum(self, axis: int, *, keepdims: bool = False) -> Value:
-        return self.then("ReduceSum", [axis], keepdims=int(keepdims))
+        return self.apply("ReduceSum", [axis], keepdims=int(keepdims))
 
     def columns(self, begin: int, end: int) -> Value:
         """Return the slice [..., begin:end]."""
-        return self.then("Slice", [begin], [end], [-1])
+        return self.apply("Slice", [begin], [end], [-1])
 
-    def expanded(self, axis: int) -> Value:
+    def expand_dims(self, axis: int) -> Value:
         """Insert an axis of size 1."""
-        return self.then("Unsqueeze", [axis])
+        return self.apply("Unsqueeze", [axis])
 
-    def floats(self) -> Value:
-        return self.then("Cast", to=_FLOAT)
+    def to_float(self) -> Value:
+        return self.apply("Cast", to=_FLOAT)
 
 
-def joined(values: Sequence[Value]) -> Value:
+def concat_tensors(values: Sequence[Value]) -> Value:
     """Concatenate tensors along axis 1."""
-    return values[0].then("Concat", *values[1:], axis=1)
+    return values[0].apply("Concat", *values[1:], axis=1)
 
 
 class Graph:
@@ -77,32 +77,34 @@ class Graph:
         self._onnx = import_extra("onnx", "onnx", "exporting to ONNX")
         self._graph = self._onnx.GraphProto(name="trilith")
 
-    def input(self, name: str, dtype: type, *shape: int | str) -> Value:
+    def add_input(self, name: str, dtype: type, *shape: int | str) -> Value:
         """Declare a graph input, unless it exists. `shape` excludes the batch axis."""
         if all(graph_input.name != name for graph_input in self._graph.input):
-            self._graph.input.append(self._described(name, dtype, shape))
+            self._graph.input.append(self._value_info(name, dtype, shape))
         return Value(self, name)
 
-    def node(self, operator: str, *inputs: Any, **attributes: Any) -> Value:
+    def add_node(self, operator: str, *inputs: Any, **attributes: Any) -> Value:
         name = f"@{operator}.{len(self._graph.node)}"
-        self._add(operator, inputs, name, **attributes)
+        self._add_node(operator, inputs, name, **attributes)
         return Value(self, name)
 
-    def inlined(self, model: bytes, inputs: Mapping[str, Any]) -> Value:
+    def inline_model(self, model: bytes, inputs: Mapping[str, Any]) -> Value:
         """Inline another ONNX model of the same OPSET with the named inputs, and return its only output."""
         prefix = f"@{len(self._graph.node)}/"
-        other = self._onnx.compose.add_prefix(self._onnx.load_from_string(model), prefix).graph
+        other = self._onnx.compose.add_prefix(self._onnx.load_from_string(model), prefix).to_onnx
         for graph_input in other.input:
-            self._add("Identity", [inputs[graph_input.name.removeprefix(prefix)]], graph_input.name)
+            self._add_node(
+                "Identity", [inputs[graph_input.name.removeprefix(prefix)]], graph_input.name
+            )
         self._graph.initializer.extend(other.initializer)
         self._graph.node.extend(other.node)
         return Value(self, other.output[0].name)
 
-    def serialized(self, name: str, output: Value, width: int) -> bytes:
+    def serialize(self, name: str, output: Value, width: int) -> bytes:
         """Serialize the graph as an ONNX model with one named output, float32[n, width]."""
         helper = self._onnx.helper
-        self._add("Identity", [output], name)
-        self._graph.output.append(self._described(name, np.float32, (width,)))
+        self._add_node("Identity", [output], name)
+        self._graph.output.append(self._value_info(name, np.float32, (width,)))
         model = helper.make_model(
             self._graph,
             producer_name="trilith",
@@ -112,34 +114,34 @@ class Graph:
         self._onnx.checker.check_model(model)
         return bytes(model.SerializeToString())
 
-    def _add(self, operator: str, inputs: Sequence[Any], name: str, **attributes: Any) -> None:
+    def _add_node(self, operator: str, inputs: Sequence[Any], name: str, **attributes: Any) -> None:
         names = [
-            operand.name if isinstance(operand, Value) else self._constant(operand)
+            operand.name if isinstance(operand, Value) else self._add_constant(operand)
             for operand in inputs
         ]
         self._graph.node.append(self._onnx.helper.make_node(operator, names, [name], **attributes))
 
-    def _constant(self, value: Any) -> str:
+    def _add_constant(self, value: Any) -> str:
         array, name = np.asarray(value), f"@constant.{len(self._graph.initializer)}"
         array = array.astype(np.float32) if array.dtype.kind == "f" else array
         self._graph.initializer.append(self._onnx.numpy_helper.from_array(array, name))
         return name
 
-    def _described(self, name: str, dtype: type, shape: Sequence[int | str]) -> Any:
+    def _value_info(self, name: str, dtype: type, shape: Sequence[int | str]) -> Any:
         kind = self._onnx.helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
         return self._onnx.helper.make_tensor_value_info(name, kind, ["n", *shape])
 
 
-class Padded(NamedTuple):
+class PaddedField(NamedTuple):
     """A multi-valued field in ONNX: zero-padded rows [n, longest, width] and their lengths (int64[n])."""
 
     rows: Value
     lengths: Value
 
     @property
-    def share(self) -> Value:
+    def mean_weight(self) -> Value:
         """Each embedding's weight in mean pooling, 1 / max(list length, 1), with shape [n, 1]."""
-        return self.lengths.floats().then("Max", 1.0).then("Reciprocal").expanded(1)
+        return self.lengths.to_float().apply("Max", 1.0).apply("Reciprocal").expand_dims(1)
 
 
 class GraphInputs(NamedTuple):
@@ -150,29 +152,35 @@ class GraphInputs(NamedTuple):
     """
 
     rows: Mapping[str, Value]
-    lists: Mapping[str, Padded]
+    lists: Mapping[str, PaddedField]
     numbers: Value
     dense: Mapping[str, F32]
 
     @classmethod
-    def of(cls, layout: FeatureLayout, width: int, dense: Mapping[str, F32]) -> GraphInputs:
+    def from_layout(
+        cls, layout: FeatureLayout, width: int, dense: Mapping[str, F32]
+    ) -> GraphInputs:
         """Create a graph with the inputs `rows:FEATURE`, `lengths:FEATURE` (if multi-valued) and `numbers`."""
         graph, rows, lists = Graph(), {}, {}
         for field in layout.fields:
             name = field.name
             if field.pooling is None:
-                rows[name] = graph.input(f"rows:{name}", np.float32, width)
+                rows[name] = graph.add_input(f"rows:{name}", np.float32, width)
                 continue
-            own = lists[name] = Padded(
-                graph.input(f"rows:{name}", np.float32, field.longest or f"longest:{name}", width),
-                graph.input(f"lengths:{name}", np.int64),
+            own = lists[name] = PaddedField(
+                graph.add_input(
+                    f"rows:{name}", np.float32, field.longest or f"longest:{name}", width
+                ),
+                graph.add_input(f"lengths:{name}", np.int64),
             )
-            rows[name] = own.rows.sum(1) * own.share if field.pooling == "mean" else own.rows.sum(1)
-        return cls(rows, lists, graph.input("numbers", np.float32, layout.dense_width), dense)
+            rows[name] = (
+                own.rows.sum(1) * own.mean_weight if field.pooling == "mean" else own.rows.sum(1)
+            )
+        return cls(rows, lists, graph.add_input("numbers", np.float32, layout.dense_width), dense)
 
-    def through(self, model: object) -> Value:
+    def apply_model(self, model: object) -> Value:
         """Add a model's forward pass and return its logits [n, labels]. Raises ModelError if unsupported."""
-        write = getattr(model, "graph", None)
+        write = getattr(model, "to_onnx", None)
         if write is None:
             raise ModelError(
                 "this model does not support ONNX export; export it with --format parquet"
@@ -180,20 +188,20 @@ class GraphInputs(NamedTuple):
         found: Value = write(self)
         return found
 
-    def stacked(self, layout: FeatureLayout) -> Value:
+    def stack_fields(self, layout: FeatureLayout) -> Value:
         """Stack the rows of all fields into [n, fields, width]."""
-        return joined([self.rows[field.name].expanded(1) for field in layout.fields])
+        return concat_tensors([self.rows[field.name].expand_dims(1) for field in layout.fields])
 
-    def linear(self, variable: str) -> Value:
+    def linear_term(self, variable: str) -> Value:
         """Return the bias plus the weighted dense inputs, [n, 1]; see model.models.linear."""
-        return self.numbers.then("Pad", [0, 1, 0, 0], 1.0) @ self.dense[variable][:, None]
+        return self.numbers.apply("Pad", [0, 1, 0, 0], 1.0) @ self.dense[variable][:, None]
 
-    def beside(self, vectors: Value) -> Value:
+    def concat_with_dense(self, vectors: Value) -> Value:
         """Concatenate embeddings [n, fields, dim] with the dense inputs to form the first layer's input."""
-        return joined([vectors.then("Flatten"), self.numbers])
+        return concat_tensors([vectors.apply("Flatten"), self.numbers])
 
 
-def pairs_of(vectors: Value) -> Value:
+def pairwise_products(vectors: Value) -> Value:
     """Sum the elementwise products of all pairs of fields: [n, fields, dim] -> [n, dim]."""
     sums = vectors.sum(1)
     return (sums * sums - (vectors * vectors).sum(1)) * 0.5

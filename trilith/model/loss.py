@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.jit.decorators import BRIEF
-from trilith.model.kernels.sigmoid import sigmoids, sigmoids_of_few
+from trilith.model.kernels.sigmoid import sigmoids, sigmoids_small
 from trilith.model.model import DenseShape
 from trilith.ps.kernels import losses
 from trilith.ps.optimizers import BASE_RATE, RunningMean
@@ -91,23 +91,23 @@ class Loss:
         """Convert logits to predictions on the label's scale, as a new float32[n] array."""
         return sigmoid(logits)
 
-    def graph(self, logits: Value) -> Value:
+    def to_onnx(self, logits: Value) -> Value:
         """Add the equivalent of predictions() to an ONNX graph."""
-        return logits.then("Sigmoid")
+        return logits.apply("Sigmoid")
 
-    def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
+    def logit_gradients(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
         """Return the gradient of each example's loss with respect to its logit, as a new float32[n] array.
 
         Example weights that depend on the prediction are treated as constants.
         """
         return predictions - labels
 
-    def known_shape(self) -> DenseShape:
+    def label_stats_shape(self) -> DenseShape:
         """Return the shape of the label statistics. Logistic loss uses a prior of one label of 0.5."""
         optimizer = RunningMean(group=2, horizon=_HORIZON, prior=1.0, start=0.5)
         return DenseShape((2,), optimizer=optimizer)
 
-    def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:  # noqa: ARG002
+    def label_stats(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:  # noqa: ARG002
         """Return the count and mean of a non-empty batch's labels, to update the running label statistics.
 
         logits: float32[n], computed before training on the batch.
@@ -124,7 +124,7 @@ class Loss:
         """Return the clamped logit that predicts the mean label."""
         return _log_odds(mean)
 
-    def by_score(self, errors: F32, known: F32) -> F32:  # noqa: ARG002
+    def score_gradients(self, errors: F32, known: F32) -> F32:  # noqa: ARG002
         """Convert gradients with respect to the logits into gradients with respect to the raw model output."""
         return errors
 
@@ -139,7 +139,7 @@ class FakeNegativeWeighted(Loss):
     kind = losses.FAKE_NEGATIVE_WEIGHTED
     name = "fake_negative_weighted"
 
-    def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
+    def logit_gradients(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
         weights = (_ONE + predictions) * np.where(labels > 0, _ONE, _ONE - predictions)
         return weights * (predictions - labels)
 
@@ -161,10 +161,10 @@ class FakeNegativeCalibration(Loss):
         odds: F32 = np.exp(np.minimum(logits, np.float32(0)))
         return odds
 
-    def graph(self, logits: Value) -> Value:
-        return logits.then("Min", 0.0).then("Exp")
+    def to_onnx(self, logits: Value) -> Value:
+        return logits.apply("Min", 0.0).apply("Exp")
 
-    def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
+    def logit_gradients(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
         return sigmoid(logits) - labels
 
 
@@ -173,10 +173,10 @@ class NumericLoss(Loss):
 
     of_numbers = True
 
-    def known_shape(self) -> DenseShape:
+    def label_stats_shape(self) -> DenseShape:
         return DenseShape((3,), optimizer=RunningMean(group=3, horizon=_HORIZON))
 
-    def logits_of(self, predictions: F32) -> F32:
+    def to_logits(self, predictions: F32) -> F32:
         """Invert predictions()."""
         raise NotImplementedError
 
@@ -184,15 +184,15 @@ class NumericLoss(Loss):
         """Return the change in the logit that a score of 1 causes."""
         return 1.0
 
-    def relative(self, labels: F32, known: F32) -> F32:
+    def normalize_labels(self, labels: F32, known: F32) -> F32:
         """Return labels free of their unit, on the scale that a score predicts."""
         raise NotImplementedError
 
-    def shares(self, labels: F32, known: F32) -> F32:
+    def to_unit_interval(self, labels: F32, known: F32) -> F32:
         """Map labels to the range from 0 to 1, keeping their order, so that pair counts can treat them as clicks."""
         raise NotImplementedError
 
-    def known_for(self, labels: F32, known: F32 | None) -> F32:
+    def updated_stats(self, labels: F32, known: F32 | None) -> F32:
         """Return the label statistics after adding a batch's labels. The spread is valid for squared loss."""
         count, mean, spread = (0.0, 0.0, 0.0) if known is None else known.tolist()
         total, distances = count + len(labels) or 1.0, labels - np.float64(mean)
@@ -201,7 +201,7 @@ class NumericLoss(Loss):
         return np.array([total, mean + shift, spread], np.float32)
 
 
-class _LossOfAmounts(NumericLoss):
+class _NonNegativeLoss(NumericLoss):
     """The base class of losses for non-negative labels, where the logit is the log of the expected label.
 
     Each loss is the likelihood of a distribution. Errors are scaled by the observed dispersion of the labels
@@ -219,21 +219,21 @@ class _LossOfAmounts(NumericLoss):
         amounts: F32 = np.exp(np.clip(logits, -_LARGEST_EXPONENT, _LARGEST_EXPONENT))
         return amounts
 
-    def graph(self, logits: Value) -> Value:
-        return logits.then("Clip", -_LARGEST_EXPONENT, _LARGEST_EXPONENT).then("Exp")
+    def to_onnx(self, logits: Value) -> Value:
+        return logits.apply("Clip", -_LARGEST_EXPONENT, _LARGEST_EXPONENT).apply("Exp")
 
-    def logits_of(self, predictions: F32) -> F32:
+    def to_logits(self, predictions: F32) -> F32:
         found: F32 = np.log(predictions)
         return found
 
-    def relative(self, labels: F32, known: F32) -> F32:
+    def normalize_labels(self, labels: F32, known: F32) -> F32:
         return labels / np.float32(max(known.item(1), _LEAST_MEAN))
 
-    def shares(self, labels: F32, known: F32) -> F32:
-        relative = self.relative(labels, known)
+    def to_unit_interval(self, labels: F32, known: F32) -> F32:
+        relative = self.normalize_labels(labels, known)
         return relative / (relative + np.float32(_PIVOT))
 
-    def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:
+    def label_stats(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:
         count, mean = _count_and_mean(labels, weights).tolist()
         noise = 1.0
         if known[0] > 0:
@@ -247,16 +247,18 @@ class _LossOfAmounts(NumericLoss):
     def base_logit(self, mean: float) -> float:
         return math.log(max(mean, _LEAST_MEAN))
 
-    def by_score(self, errors: F32, known: F32) -> F32:
+    def score_gradients(self, errors: F32, known: F32) -> F32:
         if known[0] <= 0:
             return np.zeros_like(errors)
         # Batch optimizers expect a curvature of at most 1/4 per example, as with logistic loss.
         mean = np.maximum(known[1:2], np.float32(_LEAST_MEAN))
         curvature = float(mean[0] * mean[0] / self._variance(mean)[0])
-        return _bounded(errors / np.float32(max(float(known[2]), 4 * curvature, _LEAST_MEAN)))
+        return _clip_gradients(
+            errors / np.float32(max(float(known[2]), 4 * curvature, _LEAST_MEAN))
+        )
 
 
-class WeightedLogistic(_LossOfAmounts):
+class WeightedLogistic(_NonNegativeLoss):
     """A loss for watch time, in which the odds equal the expected time (Covington et al. 2016, section 4.2).
 
     In the paper, an impression is either a positive weighted by its time or a negative with weight 1. Here it
@@ -271,11 +273,11 @@ class WeightedLogistic(_LossOfAmounts):
     def _variance(self, means: F32) -> F32:
         return means * (_ONE + means)
 
-    def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
+    def logit_gradients(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
         return (predictions - labels) / (_ONE + predictions)
 
 
-class Poisson(_LossOfAmounts):
+class Poisson(_NonNegativeLoss):
     """Poisson loss for count labels."""
 
     kind = losses.POISSON
@@ -301,23 +303,23 @@ class Squared(NumericLoss):
     def predictions(self, logits: F32) -> F32:
         return logits.copy()
 
-    def graph(self, logits: Value) -> Value:
+    def to_onnx(self, logits: Value) -> Value:
         return logits
 
-    def logits_of(self, predictions: F32) -> F32:
+    def to_logits(self, predictions: F32) -> F32:
         return predictions
 
     def score_unit(self, known: F32) -> float:
         return 0.5 * math.sqrt(known.item(2))
 
-    def relative(self, labels: F32, known: F32) -> F32:
+    def normalize_labels(self, labels: F32, known: F32) -> F32:
         found: F32 = (labels - known[1]) / np.float32(self.score_unit(known) or math.inf)
         return found
 
-    def shares(self, labels: F32, known: F32) -> F32:
-        return sigmoid(np.float32(0.5) * self.relative(labels, known))
+    def to_unit_interval(self, labels: F32, known: F32) -> F32:
+        return sigmoid(np.float32(0.5) * self.normalize_labels(labels, known))
 
-    def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:  # noqa: ARG002
+    def label_stats(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:  # noqa: ARG002
         count, mean = _count_and_mean(labels, weights).tolist()
         middle = known[1] if known[0] > 0 else np.float32(mean)
         spread = _count_and_mean(np.square(labels - middle), weights)[1]
@@ -331,11 +333,11 @@ class Squared(NumericLoss):
     def base_logit(self, mean: float) -> float:
         return mean
 
-    def by_score(self, errors: F32, known: F32) -> F32:
+    def score_gradients(self, errors: F32, known: F32) -> F32:
         """Convert logit gradients to gradients of the raw model output, normalized by the label spread."""
         if known[2] <= 0:
             return np.zeros_like(errors)
-        return _bounded(errors * np.float32(0.5 / math.sqrt(known[2])))
+        return _clip_gradients(errors * np.float32(0.5 / math.sqrt(known[2])))
 
 
 def _count_and_mean(values: F32 | F64, weights: F32 | None) -> F32:
@@ -346,7 +348,7 @@ def _count_and_mean(values: F32 | F64, weights: F32 | None) -> F32:
     return np.array([count, total / count if count else 0.0], np.float32)
 
 
-def _bounded(errors: F32) -> F32:
+def _clip_gradients(errors: F32) -> F32:
     """Clip score gradients so that one outlier cannot push the weights far beyond its label."""
     return np.clip(errors, -_LARGEST_ERROR, _LARGEST_ERROR)
 
@@ -376,6 +378,6 @@ def finite_predictions(loss: Loss, logits: F32) -> F32 | None:
     """Return loss.predictions(logits), or None if any logit is not finite. Optimized for small arrays."""
     if type(loss).predictions is Loss.predictions:
         found = np.empty_like(logits)
-        fill = sigmoids_of_few if len(logits) <= BRIEF else sigmoids
+        fill = sigmoids_small if len(logits) <= BRIEF else sigmoids
         return found if fill(logits, found) else None
     return loss.predictions(logits) if np.isfinite(logits).all() else None

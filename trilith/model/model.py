@@ -34,7 +34,7 @@ class DenseShape:
     initial: F32 | None = field(default=None, compare=False, repr=False)
 
 
-class Layered(NamedTuple):
+class LayeredOutputs(NamedTuple):
     """The outputs of a model that has dense layers on top of a factorization machine.
 
     logits, layers: The full logits, and the dense layers' contribution to them. Both are float32[size].
@@ -49,7 +49,7 @@ class Layered(NamedTuple):
 class Model(Protocol):
     """A model: a pure forward function and its gradient. The parameters are passed in, not stored.
 
-    An instance may hold scratch memory, so it is not thread-safe. A model with a graph() method can be
+    An instance may hold scratch memory, so it is not thread-safe. A model with a to_onnx() method can be
     exported to ONNX (model.graph).
     """
 
@@ -85,7 +85,7 @@ class Model(Protocol):
 class LayeredModel(Model, Protocol):
     """A factorization machine with dense layers on top. The FM part can be trained per example on its own."""
 
-    def forward_layered(self, inputs: Inputs) -> Layered:
+    def forward_layered(self, inputs: Inputs) -> LayeredOutputs:
         """Run a forward pass, and return the logits and the dense layers' contribution to them."""
         ...
 
@@ -97,6 +97,6 @@ class LayeredModel(Model, Protocol):
         ...
 
 
-def prepare_to_serve(core: Model) -> None:
+def prepare_for_inference(core: Model) -> None:
     """Run the one-time setup that speeds up inference, if the core model has one."""
     getattr(core, "prepare_to_serve", lambda: None)()

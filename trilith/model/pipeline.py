@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Gradients, Inputs
 from trilith.model.features import FeatureLayout
 from trilith.model.labeling.outliers import extremes_shapes
 from trilith.model.model import LayeredModel
 from trilith.model.models.linear import LINEAR
 from trilith.model.models.scratch import SavedForward
-from trilith.model.products import FLOAT32, Products
+from trilith.model.products import FLOAT32, LayerProducts
 from trilith.model.stages.floor import FloorStage
 from trilith.model.stages.normalized import BaseRate, Normaliser
 from trilith.model.stages.platt import CalibrationStage
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
-    from trilith.model.model import DenseShape, Layered, Model
+    from trilith.model.model import DenseShape, LayeredOutputs, Model
 
 # All stages, in the order in which they run.
 STAGES: list[type[Stage]] = [
@@ -58,7 +58,7 @@ class Pipeline:
     """A core model and its stages. It implements Model, and is not thread-safe.
 
     Inference calls forward() or forward_candidates(). Batch training calls forward_core(), backward() and
-    finish(). Per-example training runs its kernel between prepare_examples() and finish().
+    apply_stages(). Per-example training runs its kernel between prepare_examples() and apply_stages().
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class Pipeline:
         self.core, self.core_layout = make_core(layout), layout
         self.row_width, self.leading_zeros = self.core.row_width, self.core.leading_zeros
         # A core may have a fast path that processes the features that candidates share only once.
-        self._fast = getattr(self.core, "forward_candidates", None)
+        self._forward_candidates = getattr(self.core, "forward_candidates", None)
         unweighted = [name for stage in self.inputs for name in stage.unweighted]
         self._unweighted = np.flatnonzero([name in unweighted for name in layout.numbers])
         self._linear = {
@@ -102,7 +102,7 @@ class Pipeline:
         self._pending: SavedForward[tuple[F32, dict[str, F32]]] = SavedForward()
 
     @classmethod
-    def of(cls, model: Model) -> Pipeline:
+    def from_model(cls, model: Model) -> Pipeline:
         """Return the model if it is a pipeline, or else a pipeline that has only this core."""
         if isinstance(model, Pipeline):
             return model
@@ -114,7 +114,7 @@ class Pipeline:
         return isinstance(self.core, LayeredModel)
 
     @cached_property
-    def _training_products(self) -> Products:
+    def _training_products(self) -> LayerProducts:
         """The matrix products of training. The process that trains chooses them for its own CPU."""
         if self.spec.precision == "float32":
             return FLOAT32
@@ -136,7 +136,7 @@ class Pipeline:
             numbers = stage.apply(numbers, dense, updates)
         return numbers
 
-    def finish(
+    def apply_stages(
         self, logits: F32, inputs: Inputs, updated: Container[str] = (), *, floors: bool = False
     ) -> tuple[F32, dict[str, F32]]:
         """Return a training batch's logits after the corrections, or else the `floors`, and those stages' updates.
@@ -149,7 +149,7 @@ class Pipeline:
         new = None if repeats is None or floors else np.flatnonzero(~repeats)
         for stage in self.floors if floors else self.corrections:
             if stage.variable not in updated and (new is None or len(new)):
-                own = (logits, batch) if new is None else (logits[new], select(batch, new))
+                own = (logits, batch) if new is None else (logits[new], select_rows(batch, new))
                 updates |= stage.update(*own, inputs.dense)
             logits = stage.apply(logits, inputs)
         return logits, updates
@@ -163,33 +163,37 @@ class Pipeline:
     def forward_candidates(self, candidates: Candidates) -> F32:
         dense = candidates.dense
         prepared = candidates.with_numbers(self.prepare(candidates.numbers, dense))
-        scores = self._fast(prepared) if self._fast else self.core.forward(prepared.inputs())
+        scores = (
+            self._forward_candidates(prepared)
+            if self._forward_candidates
+            else self.core.forward(prepared.to_inputs())
+        )
         logits = self._base_rate.logits(scores, dense)
         if self._shift:
             logits += self._shift
         for offset in self.offsets:
-            logits += offset.offsets(candidates.inputs().batch, dense)
+            logits += offset.offsets(candidates.to_inputs().batch, dense)
         for stage in self.outputs:
             logits = stage.apply(logits, candidates)
         return logits
 
-    def graph(self, given: GraphInputs) -> Value:
+    def to_onnx(self, given: GraphInputs) -> Value:
         numbers = given.numbers
         for transform in self.inputs:
-            numbers = transform.graph(numbers, given.dense)
-        scores = given._replace(numbers=numbers).through(self.core)
-        logits = self._base_rate.graph(scores, given.dense) + self._shift
+            numbers = transform.to_onnx(numbers, given.dense)
+        scores = given._replace(numbers=numbers).apply_model(self.core)
+        logits = self._base_rate.to_onnx(scores, given.dense) + self._shift
         for offset in self.offsets:
-            logits += offset.graph(given)
+            logits += offset.to_onnx(given)
         for stage in self.outputs:
-            logits = stage.graph(logits, given)
+            logits = stage.to_onnx(logits, given)
         return logits
 
     def forward_core(self, inputs: Inputs) -> F32:
         """Return a training batch's logits before the output stages. The core trains on their errors."""
         return self._forward_core(inputs, self._training_products)
 
-    def _forward_core(self, inputs: Inputs, products: Products) -> F32:
+    def _forward_core(self, inputs: Inputs, products: LayerProducts) -> F32:
         updates: dict[str, F32] = {}
         scores = self.core.forward(self._core_inputs(inputs, updates, products))
         logits = self._base_rate.batch_logits(scores, inputs)
@@ -201,10 +205,10 @@ class Pipeline:
         return logits
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Return the gradients for the errors of forward_core(), with all updates except those of finish()."""
+        """Return the gradients for the errors of forward_core(), with all updates except those of apply_stages()."""
         inputs, (logits, updates) = self._pending.take()
-        found = self.core.backward(self._base_rate.by_score(dlogits, inputs.dense))
-        self._shrink_if_short(found, inputs)
+        found = self.core.backward(self._base_rate.score_gradients(dlogits, inputs.dense))
+        self._scale_short_batch(found, inputs)
         for name in self._linear & found.dense.keys():
             found.dense[name][1 + self._unweighted] = 0
         updates |= self._base_rate.update(logits, inputs)
@@ -220,34 +224,36 @@ class Pipeline:
         The kernel adds and updates the base rate itself.
         """
         updates: dict[str, F32] = {}
-        numbers = self._for_linear(self.prepare(batch.dense, dense, updates))
+        numbers = self._linear_inputs(self.prepare(batch.dense, dense, updates))
         if not batch.size or not (self.offsets or self._base_rate.fixed):
             return numbers, None, updates
-        return numbers, self._base_rate.fixed + self._offsets(batch, dense, updates), updates
+        return numbers, self._base_rate.fixed + self._stage_offsets(batch, dense, updates), updates
 
-    def forward_layered(self, inputs: Inputs) -> Layered:
+    def forward_layered(self, inputs: Inputs) -> LayeredOutputs:
         """Do the work of prepare_examples() for a core with layers. `layers` includes the offsets."""
         updates: dict[str, F32] = {}
         prepared = self._core_inputs(inputs, updates, self._training_products)
         found = cast("LayeredModel", self.core).forward_layered(prepared)
-        offsets = self._offsets(inputs.batch, inputs.dense, updates)
+        offsets = self._stage_offsets(inputs.batch, inputs.dense, updates)
         logits = self._base_rate.batch_logits(found.logits, inputs) + offsets
         self._pending.put(inputs, (logits, updates))
         layers = self._base_rate.fixed + found.layers + offsets
-        return found._replace(logits=logits, layers=layers, inputs=self._for_linear(found.inputs))
+        return found._replace(
+            logits=logits, layers=layers, inputs=self._linear_inputs(found.inputs)
+        )
 
     def backward_layers(self, dlogits: F32) -> Gradients:
         """Return the gradients of the core's layers, with the updates that need no per-example logits."""
         inputs, (logits, updates) = self._pending.take()
-        dscores = self._base_rate.by_score(dlogits, inputs.dense)
+        dscores = self._base_rate.score_gradients(dlogits, inputs.dense)
         found = cast("LayeredModel", self.core).backward_layers(dscores)
-        self._shrink_if_short(found, inputs)
+        self._scale_short_batch(found, inputs)
         for first in self.corrections[:1]:
             if first.prefers_batch_logits and inputs.batch.served is not None:
                 updates |= first.update(logits, inputs.batch, inputs.dense)
         return Gradients(found.rows, {**found.dense, **updates})
 
-    def _shrink_if_short(self, gradients: Gradients, inputs: Inputs) -> None:
+    def _scale_short_batch(self, gradients: Gradients, inputs: Inputs) -> None:
         """Keep one label of a short batch from undoing a precise regression. Dense gradients are batch means."""
         if inputs.batch.size < self.spec.full_batch and self.loss.numeric_labels:
             shapes = self.core.dense_shapes()
@@ -255,20 +261,24 @@ class Pipeline:
                 if shapes[name].optimizer is None:
                     gradient *= np.float32(inputs.batch.size / self.spec.full_batch)
 
-    def _core_inputs(self, inputs: Inputs, updates: dict[str, F32], products: Products) -> Inputs:
+    def _core_inputs(
+        self, inputs: Inputs, updates: dict[str, F32], products: LayerProducts
+    ) -> Inputs:
         batch = inputs.batch
         numbers = self.prepare(batch.dense, inputs.dense, None if batch.labels is None else updates)
         if numbers is not batch.dense:
             batch = replace(batch, dense=numbers)
         return Inputs(batch, inputs.lookups, inputs.rows, inputs.dense, products)
 
-    def _for_linear(self, numbers: F32) -> F32:
+    def _linear_inputs(self, numbers: F32) -> F32:
         """Zero the prepared inputs that have no linear weight, in place."""
         if len(self._unweighted):
             numbers[:, self._unweighted] = 0
         return numbers
 
-    def _offsets(self, batch: Batch, dense: Mapping[str, F32], updates: dict[str, F32]) -> F32:
+    def _stage_offsets(
+        self, batch: Batch, dense: Mapping[str, F32], updates: dict[str, F32]
+    ) -> F32:
         total = np.zeros(batch.size, np.float32)
         for stage in self.offsets:
             total += stage.offsets(batch, dense)

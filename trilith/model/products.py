@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
 
 
-class Products:
+class LayerProducts:
     """The products of a layer with input x [n, k], weight [k, m] and output [n, m], all C-contiguous.
 
     cost: The time of a product relative to float32. The cheaper it is, the less a layer gains by avoiding it.
@@ -18,7 +18,7 @@ class Products:
 
     cost = 1.0
 
-    def output(self, x: F32, weight: F32, out: F32) -> None:
+    def forward(self, x: F32, weight: F32, out: F32) -> None:
         """Compute out = x @ weight."""
         np.matmul(x, weight, out=out)
 
@@ -31,4 +31,4 @@ class Products:
         return x.T @ dout
 
 
-FLOAT32 = Products()
+FLOAT32 = LayerProducts()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 
 @contextmanager
-def replacing(file: Path) -> Iterator[Path]:
+def atomic_replace(file: Path) -> Iterator[Path]:
     """Yield a path to write, which replaces `file` on success. Keeps symbolic links and permissions.
 
     Devices, pipes and files in read-only folders cannot be replaced, so they are written in place.

@@ -15,9 +15,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from trilith.base.arrays import for_kernel
 from trilith.base.errors import SpecError
 from trilith.ps.gradients import check_gradient
-from trilith.torch.hinted import Total, merged, summed
-from trilith.torch.optimizers import matching_optimizer, usable_rate
-from trilith.torch.torch_private import as_plain_tensors, clear_grad, pre_hooks, was_modified
+from trilith.torch.hinted import GradientTotal, merge_totals, sum_gradients
+from trilith.torch.optimizers import clamp_rate, matching_optimizer
+from trilith.torch.torch_private import as_plain_tensors, clear_grad, step_pre_hooks, was_modified
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 
     # The gradient of one lookup: uint64[n] keys, which may repeat, row hints, float32[n, dim] and string IDs.
     _Occurrences = tuple[U64, I64, F32, dict[int, str]]
-    _Step = tuple[Total, Optimizer, float, float]  # ends with the l2 and shrink of the weight decay
+    _Step = tuple[
+        GradientTotal, Optimizer, float, float
+    ]  # ends with the l2 and shrink of the weight decay
 
 # Warn about a table that was never updated after this many backward passes, or after this many of them were
 # followed by a step of an optimizer that lacks the handle. The margins allow for accumulation and for GANs.
@@ -39,7 +41,7 @@ _optimizer_steps = 0
 _warn = functools.partial(warnings.warn, stacklevel=3)
 
 
-def unsupported(operation: str) -> SpecError:
+def unsupported_error(operation: str) -> SpecError:
     return SpecError(
         f"a trilith.torch embedding grows, so it does not support {operation}. To average weights, "
         "use lerp_ or copy_ between the parameters of two models, or give AveragedModel a "
@@ -58,16 +60,18 @@ class Accumulator:
 
     def __init__(self, storage: Storage) -> None:
         self.storage = storage
-        self.grad: torch.Tensor | None = None  # _total.grads as PyTorch sees and changes it
+        self.grad: torch.Tensor | None = None  # _sum_if_known.grads as PyTorch sees and changes it
         self.hooks: OrderedDict[int, Any] = OrderedDict()
         # The lookups of the running backward pass, with None for those in eval() mode. They move to
         # _finished when the pass reaches the handle. torch.autograd.grad() stops there, and backward() goes on
-        # to add them to _total.
+        # to add them to _sum_if_known.
         self._running: list[_Occurrences | None] = []
         self._finished: list[_Occurrences | None] = []
-        self._total: Total | None = None
+        self._total: GradientTotal | None = None
         self._strings: dict[int, str] = {}
-        self.copies: torch.Tensor | None = None  # shares its version counter with watched() tensors
+        self.copies: torch.Tensor | None = (
+            None  # shares its version counter with watch_copy() tensors
+        )
         self._dropped_in_eval = self._was_nonzero = False
         self._expects_first_step = True
         self._passes = self._missed_steps = self._last_optimizer_step = 0
@@ -76,7 +80,7 @@ class Accumulator:
         return Accumulator, (self.storage,)
 
     @torch.inference_mode(False)
-    def watched(self, copy: torch.Tensor) -> torch.Tensor:
+    def watch_copy(self, copy: torch.Tensor) -> torch.Tensor:
         """Return a copy of the table's data as a tensor whose modification check_copies() detects."""
         if self.copies is None:
             self.copies = torch.zeros((), device="cpu")
@@ -87,12 +91,12 @@ class Accumulator:
     def check_copies(self) -> None:
         if self.copies is not None and was_modified(self.copies):
             self.copies = None
-            raise unsupported("the earlier in-place change to its state_dict() or to a view")
+            raise unsupported_error("the earlier in-place change to its state_dict() or to a view")
 
     def replace(self, grad: torch.Tensor | None) -> None:
         fits = grad is not None and self.grad is not None and grad.shape == self.grad.shape
         if not fits and grad is not None and grad.any():
-            raise unsupported("assigning a gradient of other IDs than those of backward()")
+            raise unsupported_error("assigning a gradient of other IDs than those of backward()")
         self.grad = grad if fits else None
 
     def add(self, ids: Ids | None, hints: I64, kept: Bool | None, grad: torch.Tensor) -> None:
@@ -100,7 +104,7 @@ class Accumulator:
         if ids is None:
             self._running.append(None)
             return
-        keys, grads = ids.keys, _rows(grad)
+        keys, grads = ids.keys, _grad_to_rows(grad)
         if kept is not None:
             keys, hints, grads = keys[kept], hints[kept], grads[kept]
         self._running.append((keys, hints, grads, ids.strings))
@@ -108,7 +112,7 @@ class Accumulator:
     def finish_pass(self, grad: torch.Tensor) -> torch.Tensor:
         self._finished, self._running = self._running, []
         if grad:  # lookups pass zero
-            raise unsupported("a loss that uses its parameter, such as a weight penalty")
+            raise unsupported_error("a loss that uses its parameter, such as a weight penalty")
         return grad.as_subclass(_NoGradient)
 
     def accumulate(self, handle: torch.Tensor) -> None:
@@ -116,18 +120,18 @@ class Accumulator:
         with as_plain_tensors():
             device = handle.device
             clear_grad(handle)
-        self._read_grad()
+        self._sync_from_grad()
         lookups = [lookup for lookup in self._finished if lookup is not None]
         self._dropped_in_eval |= len(lookups) < len(self._finished)
         self._finished = []
         if not lookups:
             return
-        total = self._aligned(summed([lookup[:3] for lookup in lookups]))
+        total = self._align_rows(sum_gradients([lookup[:3] for lookup in lookups]))
         for hook in list(self.hooks.values()):
             if (changed := hook(torch.from_numpy(total.grads))) is not None:
-                total.grads[:] = _rows(changed)
+                total.grads[:] = _grad_to_rows(changed)
         if self._total is not None:
-            total = self._aligned(merged(self._total, total))
+            total = self._align_rows(merge_totals(self._total, total))
         for *_, strings in lookups:
             self._strings.update(strings)
         self._total, self._was_nonzero = total, _is_nonzero(total.grads)
@@ -154,23 +158,25 @@ class Accumulator:
                 "requires_grad_(False)"
             )
 
-    def _aligned(self, total: Total) -> Total:
+    def _align_rows(self, total: GradientTotal) -> GradientTotal:
         """Order the rows like those of the parameter, if their number allows code to combine the two."""
         order = np.argsort(total.keys) if total.keys.size == len(self.storage.table) else None
-        return total if order is None else Total._make(column[order] for column in total)
+        return total if order is None else GradientTotal._make(column[order] for column in total)
 
-    def _read_grad(self) -> None:
+    def _sync_from_grad(self) -> None:
         """Apply to the total what zero_grad(), clipping or other code did to `grad`."""
         if (total := self._total) is not None and total.keys.size:
-            grads = None if self.grad is None else _rows(self.grad).reshape(total.grads.shape)
+            grads = (
+                None if self.grad is None else _grad_to_rows(self.grad).reshape(total.grads.shape)
+            )
             if grads is None or (self._was_nonzero and not _is_nonzero(grads)):
                 self.grad, self._total, self._strings = None, None, {}
             else:
-                self._total = Total(total.keys, total.hints, grads, total.counts)
+                self._total = GradientTotal(total.keys, total.hints, grads, total.counts)
 
     def prepare_step(self, source: torch.optim.Optimizer, group: dict[str, Any]) -> _Step | None:
         """Validate the next step without changing the table. Return None if there is nothing to apply."""
-        self._read_grad()
+        self._sync_from_grad()
         total, storage = self._total, self.storage
         dropped, self._dropped_in_eval = self._dropped_in_eval, False
         if total is None and dropped:
@@ -185,9 +191,9 @@ class Accumulator:
         sign = -1.0 if group.get("maximize") else 1.0
         factor = sign / float(getattr(source, "grad_scale", None) or 1.0)
         if factor != 1.0:
-            total = total._replace(grads=_rows(torch.from_numpy(total.grads) * factor))
+            total = total._replace(grads=_grad_to_rows(torch.from_numpy(total.grads) * factor))
         check_gradient("a trilith.torch embedding", total.grads)
-        storage.check_room(total.keys)
+        storage.check_capacity(total.keys)
         lr = float(group["lr"] if storage.lr is None else storage.lr)
         decay = float(group.get("weight_decay") or 0.0)
         if decay and (storage.optimizer or len(storage.table) > _MOST_DECAYED_ROWS):
@@ -197,7 +203,7 @@ class Accumulator:
                 "a parameter group with weight_decay=0"
             )
         if storage.optimizer is not None:
-            return total, storage.optimizer.with_learning_rate(usable_rate(lr)), 0.0, 0.0
+            return total, storage.optimizer.with_learning_rate(clamp_rate(lr)), 0.0, 0.0
         optimizer = matching_optimizer(source, group, lr, storage.steps + 1)
         if optimizer.kind != storage.table.spec.optimizer.kind:
             optimizer = matching_optimizer(source, group, lr, 1)
@@ -226,7 +232,7 @@ class Lookup(torch.autograd.Function):
         return ctx.zero, None
 
 
-def _rows(grad: torch.Tensor) -> F32:
+def _grad_to_rows(grad: torch.Tensor) -> F32:
     return for_kernel(grad.float().numpy(force=True).reshape(-1, grad.shape[-1]))
 
 
@@ -234,7 +240,7 @@ def _is_nonzero(grads: F32) -> bool:
     return bool(np.count_nonzero(grads[:1]) or grads.any())
 
 
-def _tables(optimizer: torch.optim.Optimizer) -> dict[Accumulator, dict[str, Any]]:
+def _table_groups(optimizer: torch.optim.Optimizer) -> dict[Accumulator, dict[str, Any]]:
     pairs = (
         (parameter, group) for group in optimizer.param_groups for parameter in group["params"]
     )
@@ -250,13 +256,13 @@ def _schedule_step(optimizer: Any, *_: Any) -> None:
     """Make _before_step() run after the optimizer's hooks, or when its subclass calls super().step()."""
     global _optimizer_steps  # noqa: PLW0603
     _optimizer_steps += 1
-    if _tables(optimizer) and not _steps_in_base_class(optimizer.__class__):
-        hooks = pre_hooks(optimizer)
+    if _table_groups(optimizer) and not _patch_base_class_step(optimizer.__class__):
+        hooks = step_pre_hooks(optimizer)
         hooks[__name__] = hooks.pop(__name__, _before_step)
 
 
 @functools.cache
-def _steps_in_base_class(kind: Any) -> bool:
+def _patch_base_class_step(kind: Any) -> bool:
     """If a class overrides the step of a built-in optimizer, make that step update the class's tables."""
     base = next(cls for cls in kind.__mro__ if cls.__module__.startswith("torch.optim."))
     if base is torch.optim.Optimizer or inspect.unwrap(kind.step) is inspect.unwrap(base.step):
@@ -280,7 +286,9 @@ def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     def step(*closure_args: Any, **closure_kwargs: Any) -> Any:
         loss = closure(*closure_args, **closure_kwargs) if callable(closure) else None
         # Validate all tables before changing one.
-        steps = {table: table.prepare_step(optimizer, g) for table, g in _tables(optimizer).items()}
+        steps = {
+            table: table.prepare_step(optimizer, g) for table, g in _table_groups(optimizer).items()
+        }
         for accumulator, prepared in steps.items():
             accumulator.step(prepared)
         return loss

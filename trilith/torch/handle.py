@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from trilith.torch.gradients import Accumulator, unsupported
+from trilith.torch.gradients import Accumulator, unsupported_error
 from trilith.torch.torch_private import as_plain_tensors
 
 _IGNORES_VALUES = re.compile(
@@ -23,7 +23,10 @@ class Handle(torch.nn.Parameter):
     __deepcopy__ = None  # type: ignore[assignment]  # use __reduce_ex__
 
     def __reduce_ex__(self, _: Any) -> Any:
-        return bind, (torch.zeros_like(self, requires_grad=self.requires_grad), self.table_gradient)
+        return bind_handle, (
+            torch.zeros_like(self, requires_grad=self.requires_grad),
+            self.table_gradient,
+        )
 
     grad = property(lambda h: h.table_gradient.grad, lambda h, new: h.table_gradient.replace(new))
 
@@ -46,34 +49,37 @@ class Handle(torch.nn.Parameter):
                 return func(*args, **kwargs)
             first, *rest = list(args) + list(kwargs.values())
             if name == "detach":
-                return bind(first.detach(), first.table_gradient)
+                return bind_handle(first.detach(), first.table_gradient)
             if name in ("copy_", "lerp_") and type(first) is type(rest[0]) is cls:
                 weight = float(rest[1]) if name == "lerp_" else 1.0
                 first.table_gradient.storage.move_toward(rest[0].table_gradient.storage, weight)
             elif name in ("normal_", "uniform_", "constant_", "zero_", "fill_"):
                 warnings.warn(f"trilith.torch ignores {name}; use init_std or assign", stacklevel=2)
             elif _WRITES.fullmatch(name) or kwargs.get("out") is not None:
-                raise unsupported(f"{name} on its parameter")
+                raise unsupported_error(f"{name} on its parameter")
             elif name not in ("to", "cpu", "float") or func(*args, **kwargs) is not first:
                 try:
                     return func(
-                        *_read(args), **{key: _read(value) for key, value in kwargs.items()}
+                        *_resolve_handles(args),
+                        **{key: _resolve_handles(value) for key, value in kwargs.items()},
                     )
                 except RuntimeError as error:
-                    raise unsupported(f"this {name} on its parameter ({error})") from error
+                    raise unsupported_error(f"this {name} on its parameter ({error})") from error
             return first
 
 
-def _read(value: Any) -> Any:
+def _resolve_handles(value: Any) -> Any:
     """Replace each handle with a copy of its embeddings. Adding the handle lets its hook detect a penalty."""
     if type(value) is not Handle:
-        return [_read(item) for item in value] if type(value) in (list, tuple) else value
+        return [_resolve_handles(item) for item in value] if type(value) in (list, tuple) else value
     accumulator = value.table_gradient
-    rows = accumulator.watched(torch.from_numpy(accumulator.storage.state()["weights"]).to(value))
+    rows = accumulator.watch_copy(
+        torch.from_numpy(accumulator.storage.state()["weights"]).to(value)
+    )
     return rows + value if value.requires_grad and torch.is_grad_enabled() else rows
 
 
-def bind(scalar: Any, accumulator: Accumulator) -> Any:
+def bind_handle(scalar: Any, accumulator: Accumulator) -> Any:
     """Turn a scalar into a table's handle. This is done in place, because an optimizer may already hold it."""
     if type(scalar) is not Handle:
         requires_grad = scalar.requires_grad

@@ -9,7 +9,7 @@ import numpy as np
 from trilith.base.jit.direct import compiled_for
 from trilith.ps.kernels.optimize import SGD
 from trilith.ps.messages import RowGradients
-from trilith.torch.kernels.rows import descend_rows, read_rows, sum_by_key
+from trilith.torch.kernels.rows import apply_sgd_to_rows, read_rows, sum_by_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -24,7 +24,7 @@ _MOST_SPARSE_BUCKETS = 1 << 16
 _compiled: dict[object, Callable[..., Any]] = {}
 
 
-class Total(NamedTuple):
+class GradientTotal(NamedTuple):
     """Unique keys, with their row hints, summed float32[n, dim] gradients and numbers of occurrences."""
 
     keys: U64
@@ -33,17 +33,17 @@ class Total(NamedTuple):
     counts: U32
 
 
-def pull(table: Table, keys: U64) -> tuple[F32, I64]:
-    """Return the result of table.pull() for contiguous keys, and each key's row hint."""
+def pull_with_hints(table: Table, keys: U64) -> tuple[F32, I64]:
+    """Return the result of table.pull_with_hints() for contiguous keys, and each key's row hint."""
     rows = table.rows
     weights = np.empty((keys.size, rows.layout.width), np.float32)
     hints = np.empty(keys.size, np.int64)
     out, scratch = weights.ravel(), (np.empty_like(keys), np.empty_like(hints))
-    _call(read_rows, rows.reading, rows.layout, rows.policies, keys, out, hints, *scratch)
+    _call_directly(read_rows, rows.reading, rows.layout, rows.policies, keys, out, hints, *scratch)
     return weights, hints
 
 
-def summed(parts: Sequence[tuple[U64, I64, F32]]) -> Total:
+def sum_gradients(parts: Sequence[tuple[U64, I64, F32]]) -> GradientTotal:
     """Sum the gradients of equal keys into new arrays, in order of first occurrence.
 
     parts: The keys, row hints and float32[n, dim] gradients of at least one lookup.
@@ -56,46 +56,52 @@ def summed(parts: Sequence[tuple[U64, I64, F32]]) -> Total:
     outputs = unique, first_hints, sums.ravel(), counts
     u = 0
     for keys, hints, grads in parts:
-        u = _call(sum_by_key, keys, hints, grads.ravel(), width, u, buckets, *outputs)
-    return Total(unique[:u], first_hints[:u], sums[:u], counts[:u])
+        u = _call_directly(sum_by_key, keys, hints, grads.ravel(), width, u, buckets, *outputs)
+    return GradientTotal(unique[:u], first_hints[:u], sums[:u], counts[:u])
 
 
-def merged(first: Total, second: Total) -> Total:
+def merge_totals(first: GradientTotal, second: GradientTotal) -> GradientTotal:
     """Return the sum of two totals."""
-    counts = summed(
+    counts = sum_gradients(
         [(*part[:2], part.counts[:, None].astype(np.float32)) for part in (first, second)]
     )
-    return summed([first[:3], second[:3]])._replace(counts=counts.grads[:, 0].astype(np.uint32))
+    return sum_gradients([first[:3], second[:3]])._replace(
+        counts=counts.grads[:, 0].astype(np.uint32)
+    )
 
 
-def push_with_decay(table: Table, total: Total, l2: float, shrink: float) -> int:
+def push_with_decay(table: Table, total: GradientTotal, l2: float, shrink: float) -> int:
     """Step all rows, adding l2 * weights to the gradient and subtracting shrink * weights afterward."""
     if not (l2 or shrink):
-        return push(table, total)
+        return push_with_hints(table, total)
     at, arrays, stored = table.rows.layout, table.rows.arrays, table.export().fids
-    weights, hints = pull(table, stored)
-    dense = merged(total, Total(stored, hints, 0 * weights, np.zeros(stored.size, np.uint32)))
-    weights = pull(table, dense.keys)[0]
+    weights, hints = pull_with_hints(table, stored)
+    dense = merge_totals(
+        total, GradientTotal(stored, hints, 0 * weights, np.zeros(stored.size, np.uint32))
+    )
+    weights = pull_with_hints(table, dense.keys)[0]
     idle = dense.hints[total.keys.size :] * at.stride + at.last_seen_at
     last_seen = arrays.meta[idle]
-    created = push(table, dense._replace(grads=dense.grads + np.float32(l2) * weights))
+    created = push_with_hints(table, dense._replace(grads=dense.grads + np.float32(l2) * weights))
     arrays.meta[idle] = last_seen  # decay does not postpone expiry
-    hints = pull(table, dense.keys)[1]
-    rows = arrays.words[: table.rows.used * at.stride].reshape(-1, at.stride)
+    hints = pull_with_hints(table, dense.keys)[1]
+    rows = arrays.words[: table.rows.used_rows * at.stride].reshape(-1, at.stride)
     rows[hints[hints >= 0], at.weights_at : at.state_at] -= shrink * weights[hints >= 0]
     return created
 
 
-def push(table: Table, total: Total) -> int:
+def push_with_hints(table: Table, total: GradientTotal) -> int:
     """Apply a step like table.push() at the table's current time. Return the number of rows created."""
     keys, hints, grads, counts = total
     rows, now_s = table.rows, table.clock_s
     if rows.policies.optimizer_kind == SGD:
         skipped = np.empty(keys.size, np.int64)
         parts = rows.reading, rows.layout, rows.policies
-        n = _call(descend_rows, *parts, keys, hints, grads.ravel(), rows.epoch, skipped)
+        n = _call_directly(
+            apply_sgd_to_rows, *parts, keys, hints, grads.ravel(), rows.epoch, skipped
+        )
         if not n:
-            table.admission.advance(now_s)
+            table.admission.advance_clock(now_s)
             return 0
         if n < keys.size:
             rest = skipped[:n]
@@ -103,7 +109,7 @@ def push(table: Table, total: Total) -> int:
     return table.push(RowGradients(keys, grads, counts), now_s=now_s)[0]
 
 
-def _call(kernel: Any, *arguments: object) -> Any:
+def _call_directly(kernel: Any, *arguments: object) -> Any:
     """Call a kernel without numba's dispatch. Arrays must be contiguous and have the declared types."""
     if kernel not in _compiled:
         _compiled[kernel] = compiled_for(kernel, arguments)

@@ -14,10 +14,10 @@ from torch.nn import functional
 from trilith.base.errors import PsError, SpecError
 from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS
 from trilith.torch import hinted
-from trilith.torch.gradients import Accumulator, Lookup, unsupported
-from trilith.torch.handle import bind
+from trilith.torch.gradients import Accumulator, Lookup, unsupported_error
+from trilith.torch.handle import bind_handle
 from trilith.torch.ids import common_type, parse_ids
-from trilith.torch.optimizers import named_optimizer
+from trilith.torch.optimizers import build_optimizer
 from trilith.torch.storage import STATE_KEYS, Settings, Storage
 from trilith.torch.torch_private import as_plain_tensors
 
@@ -61,37 +61,37 @@ class _TableModule(nn.Module):
         if seed is None:
             seed = int(torch.randint(1 << 62, (), device="cpu"))
         settings = Settings(
-            embedding_dim=_positive("embedding_dim", embedding_dim),
+            embedding_dim=_require_positive_int("embedding_dim", embedding_dim),
             init_std=float(init_std),
             seed=operator.index(seed),
-            min_count=_positive("min_count", min_count),
-            filter_size=_positive("filter_size", filter_size),
-            ttl_steps=None if ttl_steps is None else _positive("ttl_steps", ttl_steps),
-            ttl_s=None if ttl_s is None else _positive("ttl_s", ttl_s),
+            min_count=_require_positive_int("min_count", min_count),
+            filter_size=_require_positive_int("filter_size", filter_size),
+            ttl_steps=None if ttl_steps is None else _require_positive_int("ttl_steps", ttl_steps),
+            ttl_s=None if ttl_s is None else _require_positive_int("ttl_s", ttl_s),
             capacity_rows=None
             if capacity_rows is None
-            else _positive("capacity_rows", capacity_rows),
+            else _require_positive_int("capacity_rows", capacity_rows),
         )
         self._padding_idx = padding_idx
         self._padding = parse_ids([] if padding_idx is None else padding_idx)
         if padding_idx is not None and self._padding.shape:
             raise SpecError(f"padding_idx is {padding_idx!r}; set it to a single ID")
-        named, own_lr = (None, None) if optimizer is None else named_optimizer(optimizer)
+        named, own_lr = (None, None) if optimizer is None else build_optimizer(optimizer)
         self._storage = Storage(settings, named, self._padding.id_type)
         self._accumulator = Accumulator(self._storage)
         self.lr = own_lr if lr is None else lr
         # The parameter through which optimizers find the table. It also holds the output's dtype and device.
         self.handle = nn.Parameter(torch.zeros((), device=device, dtype=dtype))
-        bind(self.handle, self._accumulator)
+        bind_handle(self.handle, self._accumulator)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)  # type: ignore[no-untyped-call]
-        bind(self.handle, self._accumulator)
+        bind_handle(self.handle, self._accumulator)
 
     def _apply(self, fn: Any, recurse: bool = True) -> Self:
         with as_plain_tensors():
             super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
-        bind(self.handle, self._accumulator)
+        bind_handle(self.handle, self._accumulator)
         return self
 
     @property
@@ -127,7 +127,7 @@ class _TableModule(nn.Module):
 
     def __contains__(self, one_id: int | str) -> bool:
         """Return whether an ID has an unexpired embedding."""
-        return bool(self._storage.table.contains(self._parse(one_id).keys).item())
+        return bool(self._storage.table.contains(self._parse_input_ids(one_id).keys).item())
 
     def set_time(self, now_s: float) -> None:
         """Set the event time in seconds that `ttl_s` refers to. Call it before the batch's forward pass.
@@ -147,7 +147,7 @@ class _TableModule(nn.Module):
 
         The IDs bypass `min_count`. The padding ID is skipped.
         """
-        parsed = self._parse(ids)
+        parsed = self._parse_input_ids(ids)
         values = torch.as_tensor(weights).to("cpu", torch.float32).numpy(force=True)
         shape = (*parsed.shape, self.embedding_dim)
         if values.shape != shape:
@@ -155,7 +155,7 @@ class _TableModule(nn.Module):
         if not np.isfinite(values).all():
             raise ValueError("weights must be finite, but contain NaN or infinity")
         values = values.reshape(-1, self.embedding_dim)
-        if (kept := self._without_padding(parsed)) is not None:
+        if (kept := self._non_padding_mask(parsed)) is not None:
             parsed, values = parsed._replace(keys=parsed.keys[kept]), values[kept]
         self._storage.assign(parsed, values)
 
@@ -179,7 +179,7 @@ class _TableModule(nn.Module):
         options = (f"{key}={value!r}" for key, value in shown.items() if value is not None)
         return ", ".join([str(self.embedding_dim), *options])
 
-    def _parse(self, ids: Any) -> Ids:
+    def _parse_input_ids(self, ids: Any) -> Ids:
         if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             raise RuntimeError(
                 "a trace would record these embeddings as constants; trace only the layers after them"
@@ -189,7 +189,7 @@ class _TableModule(nn.Module):
         id_type = common_type(known, parsed.id_type)
         return parsed if id_type == parsed.id_type else parsed._replace(id_type=id_type)
 
-    def _without_padding(self, ids: Ids) -> Bool | None:
+    def _non_padding_mask(self, ids: Ids) -> Bool | None:
         """Return a mask of the IDs that are not padding, or None if there is no padding among them."""
         if self._padding_idx is None:
             return None
@@ -198,13 +198,13 @@ class _TableModule(nn.Module):
 
     def _look_up(self, ids: Ids, kept: Bool | None, shape: tuple[int, ...]) -> torch.Tensor:
         """Return the embeddings of the IDs, with shape (*shape, embedding_dim)."""
-        weights, hints = hinted.pull(self._storage.table, ids.keys)
+        weights, hints = hinted.pull_with_hints(self._storage.table, ids.keys)
         if kept is not None:
             weights[~kept] = 0.0
         handle, accumulator = self.handle, self._accumulator
         accumulator.check_copies()
         if getattr(handle, "table_gradient", None) is not accumulator:
-            raise unsupported("replacing its parameter")
+            raise unsupported_error("replacing its parameter")
         rows = torch.from_numpy(weights.reshape(*shape, self.embedding_dim))
         with as_plain_tensors():
             if not handle.is_cpu or handle.dtype != torch.float32:
@@ -222,7 +222,7 @@ class _TableModule(nn.Module):
         with as_plain_tensors():
             super()._save_to_state_dict(destination, prefix, keep_vars)
         for key, array in self._storage.state().items():
-            destination[prefix + key] = self._accumulator.watched(torch.from_numpy(array))
+            destination[prefix + key] = self._accumulator.watch_copy(torch.from_numpy(array))
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *rest: Any) -> None:
         _, _, missing_keys, _, error_msgs = rest
@@ -230,7 +230,7 @@ class _TableModule(nn.Module):
         others = {key: value for key, value in state_dict.items() if key not in own}
         with as_plain_tensors():
             super()._load_from_state_dict(others, prefix, *rest)
-        bind(self.handle, self._accumulator)
+        bind_handle(self.handle, self._accumulator)
         self._accumulator.copies = None
         if missing := [key for key in own if key not in state_dict]:
             missing_keys.extend(missing)
@@ -273,8 +273,8 @@ class Embedding(_TableModule):
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, input: Any) -> torch.Tensor:  # noqa: A002
         """Return the embeddings of a tensor, array or list of IDs, with shape (*input.shape, embedding_dim)."""
-        ids = self._parse(input)
-        return self._look_up(ids, self._without_padding(ids), ids.shape)
+        ids = self._parse_input_ids(input)
+        return self._look_up(ids, self._non_padding_mask(ids), ids.shape)
 
 
 class EmbeddingBag(_TableModule):
@@ -317,9 +317,9 @@ class EmbeddingBag(_TableModule):
         - `offsets`: The start of each bag in a one-dimensional input.
         - `per_sample_weights`: A factor for each ID, with the shape of `input`. It needs `mode="sum"`.
         """
-        ids = self._parse(input)
+        ids = self._parse_input_ids(input)
         bounds = self._bag_bounds(ids.shape, offsets)
-        kept = self._without_padding(ids)
+        kept = self._non_padding_mask(ids)
         rows = self._look_up(ids, kept, ids.keys.shape)
         positions = np.arange(ids.keys.size) if kept is None else np.flatnonzero(kept)
         if kept is not None:
@@ -363,7 +363,7 @@ class EmbeddingBag(_TableModule):
         return f"{super().extra_repr()}, mode={self.mode!r}"
 
 
-def _positive(name: str, value: Any) -> int:
+def _require_positive_int(name: str, value: Any) -> int:
     if not isinstance(value, (int, np.integer)) or value < 1:
         raise SpecError(f"{name} is {value!r}; set it to an integer of 1 or more")
     return int(value)

@@ -20,7 +20,7 @@ from trilith.ps.optimizers import (
     optimizer_from_mapping,
     settings_of,
 )
-from trilith.ps.optimizers.spec import SMALLEST_DENOMINATOR, SMALLEST_RATE, packed
+from trilith.ps.optimizers.spec import SMALLEST_DENOMINATOR, SMALLEST_RATE, pack_values
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -36,11 +36,11 @@ _NAMES = [name for name in OPTIMIZERS if name != Kalman.name]
 class _SparseAdam(Adam):
     """Adam without bias correction in the kernel, because SparseAdam puts it in the learning rate."""
 
-    def hyper(self) -> F32:
-        return packed(*Adam.hyper(self)[:6], -math.inf, -math.inf)
+    def hyperparameters(self) -> F32:
+        return pack_values(*Adam.hyperparameters(self)[:6], -math.inf, -math.inf)
 
 
-def named_optimizer(optimizer: str | Mapping[str, Any]) -> tuple[Optimizer, float | None]:
+def build_optimizer(optimizer: str | Mapping[str, Any]) -> tuple[Optimizer, float | None]:
     """Build an optimizer from a name or mapping. Also return its learning rate, if that is fixed."""
     settings: Mapping[str, Any] = {"kind": optimizer} if isinstance(optimizer, str) else optimizer
     if not hasattr(settings, "get") or settings.get("kind") not in _NAMES:
@@ -60,7 +60,7 @@ def optimizer_settings(optimizer: Optimizer) -> dict[str, Any]:
     return {"kind": optimizer.name, **{key: getattr(optimizer, key) for key in keys}}
 
 
-def usable_rate(lr: float) -> float:
+def clamp_rate(lr: float) -> float:
     """Raise a learning rate near 0, which schedulers produce, to the smallest that a table accepts."""
     return SMALLEST_RATE if 0.0 <= lr < SMALLEST_RATE else lr
 
@@ -73,11 +73,11 @@ def matching_optimizer(
     if not unsupported:
         if isinstance(source, torch.optim.SGD):
             if not group["momentum"]:
-                return Sgd(usable_rate(lr))
-            return Momentum(usable_rate(lr), float(group["momentum"]), bool(group["nesterov"]))
+                return Sgd(clamp_rate(lr))
+            return Momentum(clamp_rate(lr), float(group["momentum"]), bool(group["nesterov"]))
         if isinstance(source, torch.optim.Adagrad):
             return AdaGrad(
-                usable_rate(lr / (1 + (step - 1) * group["lr_decay"])),
+                clamp_rate(lr / (1 + (step - 1) * group["lr_decay"])),
                 float(group["initial_accumulator_value"]),
                 max(float(group["eps"]), SMALLEST_DENOMINATOR),
             )
@@ -85,9 +85,9 @@ def matching_optimizer(
             beta1, beta2 = map(float, group["betas"])
             epsilon = max(float(group["eps"]), SMALLEST_DENOMINATOR)
             if not isinstance(source, torch.optim.SparseAdam):
-                return Adam(usable_rate(lr), beta1, beta2, epsilon)
+                return Adam(clamp_rate(lr), beta1, beta2, epsilon)
             corrected = lr * math.sqrt(1 - beta2**step) / (1 - beta1**step)
-            return _SparseAdam(usable_rate(corrected), beta1, beta2, epsilon)
+            return _SparseAdam(clamp_rate(corrected), beta1, beta2, epsilon)
     name = " with ".join([type(source).__name__, *unsupported])
     raise SpecError(
         f"Trilith has no sparse equivalent of {name}; create the embedding with optimizer= one of "

@@ -92,7 +92,7 @@ class Storage:
         self._strings: dict[int, str] = {}
 
     def __len__(self) -> int:
-        return len(self.table) - self.table.count_overdue(now_s=0)
+        return len(self.table) - self.table.count_expired(now_s=0)
 
     def set_time(self, now_s: float) -> None:
         if self.settings.ttl_s is None:
@@ -102,7 +102,7 @@ class Storage:
         self.table.advance_clock(int(now_s))
         self._has_time = True
 
-    def check_room(self, keys: U64) -> None:
+    def check_capacity(self, keys: U64) -> None:
         """Raise an error unless rows can be written for these keys now."""
         if self.settings.ttl_s is not None and not self._has_time:
             raise RuntimeError(
@@ -110,16 +110,20 @@ class Storage:
                 "use ttl_steps"
             )
         try:
-            self.table.check_room(keys)
+            self.table.check_capacity(keys)
         except TableFullError as error:
             advice = "raise capacity_rows or min_count, or set a shorter ttl_steps or ttl_s"
             error.args = (f"the embedding is full at {error.capacity_rows:,} IDs; {advice}",)
             raise
 
     def step(
-        self, strings: dict[int, str], total: hinted.Total, optimizer: Optimizer, *decay: float
+        self,
+        strings: dict[int, str],
+        total: hinted.GradientTotal,
+        optimizer: Optimizer,
+        *decay: float,
     ) -> None:
-        """Apply one optimizer step, then free some expired rows. Call check_room() first."""
+        """Apply one optimizer step, then free some expired rows. Call check_capacity() first."""
         if optimizer.kind != self.table.spec.optimizer.kind:
             self._reset_optimizer(optimizer)
         elif optimizer != self.table.spec.optimizer:
@@ -139,7 +143,7 @@ class Storage:
     def assign(self, ids: Ids, weights: F32) -> None:
         """Write the weights of some IDs, and reset their optimizer state."""
         id_type = common_type(self.id_type, ids.id_type)
-        self.check_room(ids.keys)
+        self.check_capacity(ids.keys)
         seen = np.full(ids.keys.size, self.table.clock_s, np.uint32)
         self.table.upsert(
             ids.keys, weights, initial_state(self.table.spec.optimizer, weights), seen
@@ -158,7 +162,7 @@ class Storage:
         state, seen = initial_state(table.spec.optimizer, weights), np.zeros(keys.size, np.uint32)
         state[at[: own.fids.size]] = own.state
         np.maximum.at(seen, at, np.concatenate([own.last_seen_s, other.last_seen_s]))
-        table.expire(now_s=source.table.clock_s, budget_rows=table.rows.used)
+        table.expire(now_s=source.table.clock_s, budget_rows=table.rows.used_rows)
         table.drain_removals()
         live = table.contains(keys) | source.table.contains(keys)
         table.upsert(keys[live], weights[live], state[live], seen[live])
@@ -204,14 +208,14 @@ class Storage:
             "weights": rows.weights[order],
             "optimizer_state": rows.state[order],
             "last_seen": rows.last_seen_s[order].astype(np.int64),
-            "strings": _encode(strings),
+            "strings": _encode_json(strings),
             "filter": lines,
-            "metadata": _encode(metadata),
+            "metadata": _encode_json(metadata),
         }
 
     def load(self, state: Mapping[str, npt.NDArray[Any]]) -> None:
         """Replace the state. Raises PsError, TypeError or ValueError, and then changes nothing."""
-        metadata = _decode(state["metadata"])
+        metadata = _decode_json(state["metadata"])
         saved = Settings(**metadata["settings"])
         if saved.embedding_dim != self.settings.embedding_dim:
             raise SpecError(
@@ -247,7 +251,7 @@ class Storage:
                 ) from None
         strings = {}
         if metadata["id_type"] == "string":
-            strings = dict(zip(keys.tolist(), _decode(state["strings"]), strict=True))
+            strings = dict(zip(keys.tolist(), _decode_json(state["strings"]), strict=True))
         self.settings, self.table, self._strings = settings, table, strings
         self.id_type, self.steps = metadata["id_type"], metadata["steps"]
         self._has_time = metadata["has_time"]
@@ -276,10 +280,10 @@ class Storage:
         self.table, self.steps = table, 0
 
 
-def _encode(value: object) -> npt.NDArray[np.uint8]:
+def _encode_json(value: object) -> npt.NDArray[np.uint8]:
     text = json.dumps(value, ensure_ascii=False)
     return np.frombuffer(text.encode("utf-8", "surrogatepass"), np.uint8).copy()
 
 
-def _decode(array: npt.NDArray[np.uint8]) -> Any:
+def _decode_json(array: npt.NDArray[np.uint8]) -> Any:
     return json.loads(array.tobytes().decode("utf-8", "surrogatepass"))

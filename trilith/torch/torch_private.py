@@ -24,12 +24,12 @@ def clear_grad(tensor: torch.Tensor) -> None:
     tensor._grad = None
 
 
-def pre_hooks(optimizer: torch.optim.Optimizer) -> Any:
+def step_pre_hooks(optimizer: torch.optim.Optimizer) -> Any:
     """Return the ordered mapping of the hooks that run before an optimizer's step."""
     return optimizer._optimizer_step_pre_hooks
 
 
-def check() -> None:
+def check_private_apis() -> None:
     """Raise ImportError if this version of PyTorch lacks one of the APIs."""
     # A real optimizer would import the compiler, which takes seconds.
     optimizer: Any = SimpleNamespace(_optimizer_step_pre_hooks=OrderedDict())
@@ -43,4 +43,4 @@ def check() -> None:
         ) from error
 
 
-check()
+check_private_apis()

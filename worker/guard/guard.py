@@ -13,7 +13,7 @@ from trilith.worker.errors import GuardError
 from trilith.worker.guard.history import GuardBaseline
 from trilith.worker.guard.observation import Observation
 from trilith.worker.guard.rates import RateGuard, usual_rate
-from trilith.worker.guard.season import pack, unpack
+from trilith.worker.guard.season import pack_floats, unpack_floats
 from trilith.worker.guard.settings import GuardSection
 from trilith.worker.guard.window_metrics import OF_MODEL, OF_SERVED, MetricSet, describe_anomaly
 
@@ -67,28 +67,30 @@ class Guard:
         self.settings = settings or GuardSection()
         self.alarms: tuple[Alarm, ...] = ()
         self.has_bad_data = True
-        self._set = MetricSet(columns)
-        self._history = GuardBaseline(self._set)
+        self._metric_set = MetricSet(columns)
+        self._baseline = GuardBaseline(self._metric_set)
         self._rates = RateGuard()
         self._window_us = round(self.settings.window_s * 1e6)
-        self._nothing = Observation.empty(columns)
+        self._empty_observation = Observation.empty(columns)
         # Small windows accumulate here until they can be evaluated together.
-        self._waiting = self._nothing
+        self._waiting = self._empty_observation
         self._windows = 0
-        self._first = self._alarmed = self._learned = -1
+        self._first_window = self._last_alarm_window = self._last_learned_window = -1
         self._is_accepting = False
 
     @property
-    def is_only_model(self) -> bool:
+    def is_model_only_anomaly(self) -> bool:
         """Whether the data is normal again, and only model-dependent metrics are still anomalous."""
         return all(alarm.figure in OF_MODEL for alarm in self.alarms)
 
     def is_ready(self, number: int) -> bool:
         """Return whether the baseline has finished its warm-up by time window `number`."""
-        warm_s = (number - self._first) * self.settings.window_s
+        warm_s = (number - self._first_window) * self.settings.window_s
         return self._windows >= _LEAST_WINDOWS and warm_s >= self.settings.warm_up_s
 
-    def look(self, number: int, seen: Observation, passed: float = 0.0) -> tuple[Alarm, ...]:
+    def check_window(
+        self, number: int, seen: Observation, passed: float = 0.0
+    ) -> tuple[Alarm, ...]:
         """Check the current, unfinished time window for anomalies, and return the active alarms.
 
         `passed` is the fraction of the window's time that is complete.
@@ -96,85 +98,89 @@ class Guard:
         if self.is_ready(number) and not self._is_accepting:
             begin_us = number * self._window_us
             found: tuple[Alarm, ...] = ()
-            usual = usual_rate(self._history.examples, begin_us)
-            self._rates.clump = self._history.clump
-            together = self._waiting.plus(seen)
-            if self._is_enough(together) and seen.records >= _LEAST_SHARE * usual.fewest:
-                found = self._judge(begin_us, together).alarms
-            if self._rates.look(number + passed, seen.examples, usual):
-                found += (Alarm(RATE, seen.examples, usual.middle),)
-            self._raise(number, found)
+            usual = usual_rate(self._baseline.examples, begin_us)
+            self._rates.clump = self._baseline.examples_per_visitor
+            together = self._waiting.merged_with(seen)
+            if self._has_enough_data(together) and seen.record_count >= _LEAST_SHARE * usual.fewest:
+                found = self._evaluate_window(begin_us, together).alarms
+            if self._rates.check_window(number + passed, seen.example_count, usual):
+                found += (Alarm(RATE, seen.example_count, usual.middle),)
+            self._raise_alarms(number, found)
         return self.alarms
 
-    def close(self, number: int, seen: Observation) -> tuple[Alarm, ...]:
+    def close_window(self, number: int, seen: Observation) -> tuple[Alarm, ...]:
         """Check a finished time window, add it to the baseline if it is normal, and return the active alarms."""
-        if self._first < 0:
-            self._first = number
-        begin_us, history = number * self._window_us, self._history
+        if self._first_window < 0:
+            self._first_window = number
+        begin_us, history = number * self._window_us, self._baseline
         usual = usual_rate(history.examples, begin_us)
-        self._rates.clump = history.clump
-        is_out, rate = self._rates.close(number, seen.examples, usual)
+        self._rates.clump = history.examples_per_visitor
+        is_out, rate = self._rates.close_window(number, seen.example_count, usual)
         found: tuple[Alarm, ...] = ()
         if is_out:
-            found = (Alarm(RATE, seen.examples, usual.middle),)
-        together = self._waiting.plus(seen)
-        judged = self._judge(begin_us, together) if self._is_enough(together) else None
-        self._waiting = together if judged is None else self._nothing
+            found = (Alarm(RATE, seen.example_count, usual.middle),)
+        together = self._waiting.merged_with(seen)
+        judged = (
+            self._evaluate_window(begin_us, together) if self._has_enough_data(together) else None
+        )
+        self._waiting = together if judged is None else self._empty_observation
         if judged is not None:
             found += judged.alarms
         if self.is_ready(number) and found and not self._is_accepting:
-            self._waiting = self._nothing
-            self._raise(number, found)
+            self._waiting = self._empty_observation
+            self._raise_alarms(number, found)
             return self.alarms
-        if self.alarms and (judged is None or number <= self._alarmed):
+        if self.alarms and (judged is None or number <= self._last_alarm_window):
             return self.alarms
         self.alarms = ()
         self._is_accepting = self._is_accepting and bool(found)
         self._windows += 1
-        history.count(begin_us, seen.examples)
+        history.add_window_count(begin_us, seen.example_count)
         window_s = self.settings.window_s
-        self._rates.largest.learn(rate, window_s)
+        self._rates.largest.add_window(rate, window_s)
         if judged is not None:
             # An accepted anomaly must not widen the range of good windows.
             away = judged.away if not self._is_accepting else np.zeros_like(judged.away)
-            passed_s = (number - max(self._learned, self._first)) * window_s
-            history.learn(begin_us, passed_s, together, judged.metrics, away)
-            self._learned = number
+            passed_s = (number - max(self._last_learned_window, self._first_window)) * window_s
+            history.add_window(begin_us, passed_s, together, judged.metrics, away)
+            self._last_learned_window = number
         return ()
 
-    def accept(self) -> None:
+    def accept_as_normal(self) -> None:
         """Clear the alarms, and treat new windows as normal until the baseline has adapted to them."""
         self.alarms = ()
         self._is_accepting = True
-        self._waiting = self._nothing
+        self._waiting = self._empty_observation
 
-    def _raise(self, number: int, found: tuple[Alarm, ...]) -> None:
+    def _raise_alarms(self, number: int, found: tuple[Alarm, ...]) -> None:
         if found:
             is_harmless = all(
                 alarm.figure in OF_SERVED or (alarm.figure == RATE and alarm.value < alarm.usual)
                 for alarm in found
             )
             self.has_bad_data = not is_harmless or (bool(self.alarms) and self.has_bad_data)
-            self.alarms, self._alarmed = found, number
-            self._rates.largest.leave_latest_out()
-            self._history.largest.leave_latest_out()
+            self.alarms, self._last_alarm_window = found, number
+            self._rates.largest.drop_latest()
+            self._baseline.largest.drop_latest()
 
-    def _is_enough(self, seen: Observation) -> bool:
+    def _has_enough_data(self, seen: Observation) -> bool:
         """Return whether there is enough data for a decision. Rejected records count too."""
         rejected = float(seen.sums[1])
-        visitors = max(self._visitors(seen), rejected / self._history.clump)
-        return max(seen.sample, rejected) >= _LEAST_SAMPLE and visitors >= _LEAST_VISITORS
+        visitors = max(
+            self._effective_sample_size(seen), rejected / self._baseline.examples_per_visitor
+        )
+        return max(seen.sampled_count, rejected) >= _LEAST_SAMPLE and visitors >= _LEAST_VISITORS
 
-    def _visitors(self, seen: Observation) -> float:
+    def _effective_sample_size(self, seen: Observation) -> float:
         """Return the effective sample size, given that one visitor's examples are correlated."""
-        share = seen.sample / max(seen.examples, 1.0)
-        return seen.sample / (1 + (self._history.clump - 1) * share)
+        share = seen.sampled_count / max(seen.example_count, 1.0)
+        return seen.sampled_count / (1 + (self._baseline.examples_per_visitor - 1) * share)
 
-    def _judge(self, begin_us: int, seen: Observation) -> _Judged:
-        history, metrics = self._history, self._set
-        now = metrics.of(seen, history.shares_at(begin_us))
-        usual = history.metrics.usual(begin_us)
-        change = (metrics.comparable(now.values) - metrics.comparable(usual)) / history.units
+    def _evaluate_window(self, begin_us: int, seen: Observation) -> _WindowEvaluation:
+        history, metrics = self._baseline, self._metric_set
+        now = metrics.compute(seen, history.value_distributions_at(begin_us))
+        usual = history.metrics.expected_at(begin_us)
+        change = (metrics.to_test_scale(now.values) - metrics.to_test_scale(usual)) / history.units
         change[:, ~metrics.rises] = np.minimum(change[:, ~metrics.rises], 0.0)
         change[:, ~metrics.falls] = np.maximum(change[:, ~metrics.falls], 0.0)
         # Compare with the nearest baseline.
@@ -183,18 +189,18 @@ class Guard:
         away = magnitudes.min(axis=0)
         away[np.isinf(away)] = 0.0
         # With few visitors, one of them may have sent most examples.
-        visitors = max(self._visitors(seen), 1.0)
+        visitors = max(self._effective_sample_size(seen), 1.0)
         least = metrics.least + metrics.overdispersion / np.sqrt(visitors)
         limit = np.maximum(least, _BY_SPREAD * history.spread)
         limit = np.maximum(limit, _BY_LARGEST * history.largest.values)
         # A visitor's examples are correlated in only some metrics. Metrics that are usually 0 assume the
         # worst.
-        alike = max(seen.sample, 1.0) / visitors
+        alike = max(seen.sampled_count, 1.0) / visitors
         noise = now.noise * np.sqrt(
             np.where(metrics.rises, np.minimum(history.scatter, alike), alike)
         )
         by_chance = np.abs(now.values - nearest) / np.maximum(noise, _LEAST_NOISE)
-        out = (away > limit) & (by_chance > _BY_CHANCE) & metrics.counts(usual[0])
+        out = (away > limit) & (by_chance > _BY_CHANCE) & metrics.checked_mask(usual[0])
         # Some metrics finish their warm-up later than others. The oldest are ready when the guard is, even if
         # small windows have not been added to their age yet.
         warm_up_s = self.settings.warm_up_s - self.settings.window_s
@@ -204,16 +210,16 @@ class Guard:
             for at in np.flatnonzero(out)
         )
         beyond = np.nan_to_num(np.maximum(away - 2 * noise / history.units, 0.0))
-        return _Judged(alarms, now, beyond)
+        return _WindowEvaluation(alarms, now, beyond)
 
     def to_dict(self) -> dict[str, Any]:
         return {
             "window_us": self._window_us,
             "windows": self._windows,
-            "first": self._first,
-            "learned": self._learned,
-            "rates": pack(self._rates.largest.values),
-            "history": self._history.to_dict(),
+            "first": self._first_window,
+            "learned": self._last_learned_window,
+            "rates": pack_floats(self._rates.largest.values),
+            "history": self._baseline.to_dict(),
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
@@ -223,18 +229,18 @@ class Guard:
                 raise GuardError(
                     "the anomaly guard's saved baseline uses a different window length"
                 )
-            rates = unpack(state["rates"], self._rates.largest.values)
+            rates = unpack_floats(state["rates"], self._rates.largest.values)
             windows, first = int(state["windows"]), int(state["first"])
             learned = int(state["learned"])
-            self._history.load(state["history"])
+            self._baseline.load(state["history"])
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error
         self._rates.largest.values, self._windows = rates, windows
-        self._first, self._learned = first, learned
+        self._first_window, self._last_learned_window = first, learned
 
 
 @dataclass(frozen=True, slots=True)
-class _Judged:
+class _WindowEvaluation:
     alarms: tuple[Alarm, ...]
     metrics: WindowMetrics
     away: F64

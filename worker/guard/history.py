@@ -9,17 +9,17 @@ import numpy as np
 from trilith.worker.errors import GuardError
 from trilith.worker.guard.largest import LargestDeviations
 from trilith.worker.guard.observation import BUCKETS
-from trilith.worker.guard.overdispersion import Overdispersion, moved_median
+from trilith.worker.guard.overdispersion import Overdispersion, update_running_median
 from trilith.worker.guard.season import (
     HOUR_US,
     HOURS,
     SeasonalBaseline,
-    hours_near,
-    median,
-    pack,
-    unpack,
+    adjacent_hours,
+    nan_median,
+    pack_floats,
+    unpack_floats,
 )
-from trilith.worker.guard.window_metrics import OF_SERVED, moments_of
+from trilith.worker.guard.window_metrics import OF_SERVED, numeric_moments
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -47,7 +47,7 @@ class GuardBaseline:
     """
 
     def __init__(self, metrics: MetricSet) -> None:
-        self._set = metrics
+        self._metric_set = metrics
         columns = len(metrics.columns.names)
         self.metrics = SeasonalBaseline(len(metrics.names))
         self.examples = SeasonalBaseline(1)
@@ -62,26 +62,26 @@ class GuardBaseline:
         self.shares: F64 = np.zeros((2 + HOURS, columns, BUCKETS, 2))
         self.seen: F64 = np.zeros(2 + HOURS)
 
-    def shares_at(self, at_us: int) -> F64:
+    def value_distributions_at(self, at_us: int) -> F64:
         """Return the columns' usual value distributions: long-term, recent, and for hours near `at_us`."""
-        rows = [0, 1, *(2 + hour for hour in hours_near(at_us))]
+        rows = [0, 1, *(2 + hour for hour in adjacent_hours(at_us))]
         return self.shares[[row for row in rows if self.seen[row]]]
 
     @property
-    def clump(self) -> float:
+    def examples_per_visitor(self) -> float:
         """The estimated number of examples per visitor."""
-        return self._overdispersion.size
+        return self._overdispersion.factor
 
-    def count(self, begin_us: int, examples: float) -> None:
-        self._overdispersion.count(examples, self.examples.recent[:, 0])
-        self.examples.learn(begin_us, np.array([examples]))
+    def add_window_count(self, begin_us: int, examples: float) -> None:
+        self._overdispersion.add_window_count(examples, self.examples.recent[:, 0])
+        self.examples.add_window(begin_us, np.array([examples]))
 
-    def _spread(self) -> F64:
-        recent = self._set.comparable(self.metrics.recent)
-        found: F64 = 1.4826 * median(np.abs(recent - median(recent)))
+    def _robust_deviation(self) -> F64:
+        recent = self._metric_set.to_test_scale(self.metrics.recent)
+        found: F64 = 1.4826 * nan_median(np.abs(recent - nan_median(recent)))
         return np.nan_to_num(found) / self.units
 
-    def learn(
+    def add_window(
         self, begin_us: int, passed_s: float, seen: Observation, now: WindowMetrics, away: F64
     ) -> None:
         """Add a normal time window to the baseline, `passed_s` of event time after the previous one.
@@ -90,12 +90,12 @@ class GuardBaseline:
         """
         by_chance = np.maximum(now.noise**2 + self.noise**2, _LEAST_NOISE)
         squares = (now.values - self.metrics.recent[0]) ** 2 / by_chance
-        self.scatter = moved_median(self.scatter, squares, self.seen[0] + 1)
+        self.scatter = update_running_median(self.scatter, squares, self.seen[0] + 1)
         self.noise = now.noise
-        self.metrics.learn(begin_us, now.values)
+        self.metrics.add_window(begin_us, now.values)
         self.ages_s += np.where(np.isnan(now.values), 0.0, passed_s)
-        self.spread = self._spread()
-        self.largest.learn(away, passed_s)
+        self.spread = self._robust_deviation()
+        self.largest.add_window(away, passed_s)
         totals = seen.values.sum(axis=(1, 2), keepdims=True)
         shares = seen.values / np.maximum(totals, 1.0)
         hour = begin_us // HOUR_US % HOURS
@@ -103,23 +103,23 @@ class GuardBaseline:
             self.seen[row] += 1
             # The first windows get equal weights.
             self.shares[row] += max(weight, 1 / self.seen[row]) * (shares - self.shares[row])
-        own, units = moments_of(seen)[1], self.units[self._set.means]
+        own, units = numeric_moments(seen)[1], self.units[self._metric_set.means]
         step = max(_LONG_WEIGHT, 1 / self.seen[0]) * (np.maximum(own, _LEAST_UNIT) - units)
         units += np.nan_to_num(step)
 
     def to_dict(self) -> dict[str, Any]:
         return {
-            "names": list(self._set.names),
+            "names": list(self._metric_set.names),
             "figures": self.metrics.to_dict(),
             "examples": self.examples.to_dict(),
-            "clumps": pack(self._overdispersion.state),
-            "largest": pack(self.largest.values),
-            **{name: pack(getattr(self, name)) for name in _ARRAYS},
+            "clumps": pack_floats(self._overdispersion.state),
+            "largest": pack_floats(self.largest.values),
+            **{name: pack_floats(getattr(self, name)) for name in _ARRAYS},
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore the baseline from to_dict() output. Raises GuardError if invalid or incompatible."""
-        names, saved = list(self._set.names), None
+        names, saved = list(self._metric_set.names), None
         if state.get("names") == [name for name in names if name not in OF_SERVED]:
             # Earlier releases did not check served predictions.
             saved = ~np.isin(names, OF_SERVED)
@@ -128,11 +128,11 @@ class GuardBaseline:
         try:
             self.metrics.load(state["figures"], saved)
             self.examples.load(state["examples"])
-            self.largest.values = unpack(state["largest"], self.largest.values, saved)
-            self._overdispersion.state = unpack(state["clumps"], self._overdispersion.state)
+            self.largest.values = unpack_floats(state["largest"], self.largest.values, saved)
+            self._overdispersion.state = unpack_floats(state["clumps"], self._overdispersion.state)
             for name in _ARRAYS:
                 own = saved if name in _OF_METRICS else None
-                setattr(self, name, unpack(state[name], getattr(self, name), own))
-            self.spread = self._spread()
+                setattr(self, name, unpack_floats(state[name], getattr(self, name), own))
+            self.spread = self._robust_deviation()
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error

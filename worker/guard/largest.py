@@ -20,12 +20,12 @@ class LargestDeviations:
         self.values: F64 = np.zeros(width)
         self._latest: F64 = np.zeros(width)
 
-    def learn(self, away: F64, passed_s: float) -> None:
+    def add_window(self, away: F64, passed_s: float) -> None:
         """Record a normal time window's metric deviations, to take effect if the next one is normal too."""
         kept = max(0.0, 1 - passed_s / _FORGOTTEN_S)
         self.values = np.fmax(self.values * kept, self._latest)
         self._latest = away
 
-    def leave_latest_out(self) -> None:
+    def drop_latest(self) -> None:
         """Forget the last normal window's deviations, in case the current anomaly began in that window."""
         self._latest = np.zeros_like(self._latest)

@@ -32,7 +32,7 @@ class ObservedColumns:
     inputs: tuple[int, ...] | None = None
 
     @classmethod
-    def of(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
+    def from_layout(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
         """Return the columns to monitor for a model's features. Only the model's first label is monitored."""
         of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
         inputs = tuple(span.start for span in layout.spans.values()) if layout.vectors else None
@@ -45,7 +45,7 @@ class ObservedColumns:
         return (*self.ids, *self.numbers)
 
 
-class Sums(NamedTuple):
+class WindowTotals(NamedTuple):
     """The totals of one time window.
 
     All fields except `examples` and `rejected` (invalid records) cover only a sample of the examples.
@@ -88,24 +88,24 @@ class Observation:
     def empty(cls, columns: ObservedColumns) -> Self:
         ids, numbers = len(columns.ids), len(columns.numbers)
         return cls(
-            np.zeros(len(Sums._fields)),
+            np.zeros(len(WindowTotals._fields)),
             np.zeros((ids + numbers, BUCKETS, 2)),
             np.zeros((ids, 2)),
             np.zeros((numbers, 3)),
         )
 
     @property
-    def examples(self) -> float:
+    def example_count(self) -> float:
         """The number of trained examples."""
         return float(self.sums[0])
 
     @property
-    def records(self) -> float:
+    def record_count(self) -> float:
         """The number of trained examples plus invalid records."""
         return float(self.sums[0] + self.sums[1])
 
     @property
-    def sample(self) -> float:
+    def sampled_count(self) -> float:
         """The number of sampled examples."""
         return float(self.sums[2])
 
@@ -118,7 +118,7 @@ class Observation:
             self.served.copy(),
         )
 
-    def plus(self, other: Observation) -> Observation:
+    def merged_with(self, other: Observation) -> Observation:
         return Observation(
             self.sums + other.sums,
             self.values + other.values,
@@ -132,7 +132,7 @@ class Observation:
 
 
 @dataclass(frozen=True, slots=True)
-class Observed:
+class ObservedWindows:
     """A worker's data summaries for the anomaly guard, by time window number.
 
     clock_us: The latest event time trained on.

@@ -14,8 +14,8 @@ from trilith.worker.guard.observation import (
     BUCKETS,
     MISSING,
     Observation,
-    Observed,
     ObservedColumns,
+    ObservedWindows,
 )
 
 if TYPE_CHECKING:
@@ -71,60 +71,62 @@ class StreamObserver:
         self._now_s = now_s
         self._windows: dict[int, Observation] = {}
         self._changed: set[int] = set()
-        self._clock_us = self._since_us = self._first = 0
+        self._clock_us = self._since_us = self._first_window = 0
         self._waiting: list[_Sample] = []
         self._n_waiting = 0
-        self._saved, self._saved_s = _MOST_SAVED, 0.0
-        self._openings, self._opened_s = float(_MOST_WINDOWS), 0.0
+        self._sample_budget, self._sample_refill_s = _MOST_SAVED, 0.0
+        self._window_budget, self._window_refill_s = float(_MOST_WINDOWS), 0.0
         self._known_ids = _KnownIds()
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """Discard all data statistics, because the stream restarts at another offset or an earlier time."""
-        self._give_up(0)
+        self._discard_windows(0)
         self._clock_us = 0
 
-    def reject(self, records: int) -> None:
+    def record_rejected(self, records: int) -> None:
         number = self._clock_us // self._window_us
         if records and number in self._windows:
-            self._window(number).sums[1] += records
+            self._get_or_create_window(number).sums[1] += records
 
     def observe(self, batch: Batch, predictions: F32, gradients: Mapping[str, F32] | None) -> None:
         """Observe a trained batch and its predictions from before training, float32[size] or [size, labels]."""
         if not batch.size or batch.labels is None:
             return
         before = self._clock_us // self._window_us
-        window, windows = self._place(batch.event_ts_us)
-        if window != before and not self._may_open(window - before if before else 1):
-            self._give_up(window + 1)
-        if window < self._first:
+        window, windows = self._assign_windows(batch.event_ts_us)
+        if window != before and not self._can_open_windows(window - before if before else 1):
+            self._discard_windows(window + 1)
+        if window < self._first_window:
             return
-        sums = self._window(window).sums
+        sums = self._get_or_create_window(window).sums
         if windows is None:
             sums[0] += batch.size
         else:
             for number, examples in zip(*np.unique(windows, return_counts=True), strict=True):
-                if number >= self._first:
-                    self._window(int(number)).sums[0] += examples
+                if number >= self._first_window:
+                    self._get_or_create_window(int(number)).sums[0] += examples
         size = self._sample_size(batch.size)
         if not size:
             return
         if gradients:
-            norm = _norm(gradients)
+            norm = _gradient_norm(gradients)
             if norm > 0:
                 value = float(np.log(norm))
                 sums[-3:] += (1.0, value, value * value)
-        self._waiting.append(_sample_of(batch, size, self._columns, predictions, window, windows))
+        self._waiting.append(
+            _sample_batch(batch, size, self._columns, predictions, window, windows)
+        )
         self._n_waiting += len(self._waiting[-1].labels)
         if self._n_waiting >= _TOGETHER:
-            self._sum_up()
+            self._flush_samples()
 
-    def observed(self) -> Observed:
+    def snapshot(self) -> ObservedWindows:
         """Return an immutable copy of the data statistics of the latest time windows."""
-        self._sum_up()
+        self._flush_samples()
         self._changed.clear()
-        return Observed(self._clock_us, self._first, dict(self._windows))
+        return ObservedWindows(self._clock_us, self._first_window, dict(self._windows))
 
-    def _place(self, event_ts_us: I64) -> tuple[int, I64 | None]:
+    def _assign_windows(self, event_ts_us: I64) -> tuple[int, I64 | None]:
         """Return the last example's time window, and all examples' windows if the batch spans several.
 
         A late example belongs to the window that is open when it arrives.
@@ -142,43 +144,43 @@ class StreamObserver:
     def _sample_size(self, examples: int) -> int:
         """Return how many of a batch's examples the budget allows to sample, and charge for them."""
         now_s = self._now_s()
-        earned = self._saved + (now_s - self._saved_s) * _PER_S
-        self._saved, self._saved_s = min(earned, _MOST_SAVED), now_s
-        size = min(examples, max(_SAMPLED, int(self._saved) // 2))
-        if self._saved < size + _FOR_A_BATCH:
+        earned = self._sample_budget + (now_s - self._sample_refill_s) * _PER_S
+        self._sample_budget, self._sample_refill_s = min(earned, _MOST_SAVED), now_s
+        size = min(examples, max(_SAMPLED, int(self._sample_budget) // 2))
+        if self._sample_budget < size + _FOR_A_BATCH:
             return 0
-        self._saved -= size + _FOR_A_BATCH
+        self._sample_budget -= size + _FOR_A_BATCH
         return size
 
-    def _may_open(self, windows: int) -> bool:
+    def _can_open_windows(self, windows: int) -> bool:
         """Return whether the rate limit allows this many new time windows. Fast backfills exceed it."""
         now_s = self._now_s()
-        earned = self._openings + (now_s - self._opened_s) * _WINDOWS_PER_S
-        self._openings, self._opened_s = min(earned, float(_MOST_WINDOWS)), now_s
-        if self._openings < windows:
+        earned = self._window_budget + (now_s - self._window_refill_s) * _WINDOWS_PER_S
+        self._window_budget, self._window_refill_s = min(earned, float(_MOST_WINDOWS)), now_s
+        if self._window_budget < windows:
             return False
-        self._openings -= windows
+        self._window_budget -= windows
         return True
 
-    def _give_up(self, first: int) -> None:
+    def _discard_windows(self, first: int) -> None:
         self._windows, self._changed, self._waiting = {}, set(), []
-        self._n_waiting, self._first = 0, first
+        self._n_waiting, self._first_window = 0, first
 
-    def _window(self, number: int) -> Observation:
+    def _get_or_create_window(self, number: int) -> Observation:
         found = self._windows.get(number)
         if found is None:
             found = self._windows[number] = Observation.empty(self._columns)
-            self._first = self._first or number
+            self._first_window = self._first_window or number
             if len(self._windows) > _MOST_WINDOWS:
                 del self._windows[min(self._windows)]
-                self._first = min(self._windows)
+                self._first_window = min(self._windows)
         elif number not in self._changed:
             # Copy on write, because a snapshot may share the old arrays.
             found = self._windows[number] = found.copy()
         self._changed.add(number)
         return found
 
-    def _sum_up(self) -> None:
+    def _flush_samples(self) -> None:
         waiting, self._waiting, self._n_waiting = self._waiting, [], 0
         if not waiting:
             return
@@ -197,19 +199,19 @@ class StreamObserver:
             if number not in self._windows:
                 continue
             rows = slice(None) if first == last else np.flatnonzero(windows == number)
-            seen = self._window(number)
-            seen.sums[2:10] += self._scores(
+            seen = self._get_or_create_window(number)
+            seen.sums[2:10] += self._score_sums(
                 labels[rows][known[rows]], predictions[rows][known[rows]]
             )
             if (own := is_served[rows]).any():
-                seen.served[:] += self._scores(labels[rows][own], served[rows][own])
+                seen.served[:] += self._score_sums(labels[rows][own], served[rows][own])
             positive = (labels[rows] > 0.5) & (not self._columns.of_numbers)
-            self._count(seen, fids[:, rows], dense[rows], positive)
+            self._count_features(seen, fids[:, rows], dense[rows], positive)
             if remembers:
                 seen.unseen[:, 0] += fids[:, rows].shape[1]
                 seen.unseen[:, 1] += is_new[:, rows].sum(axis=1)
 
-    def _scores(self, labels: F64, predictions: F64) -> tuple[float, ...]:
+    def _score_sums(self, labels: F64, predictions: F64) -> tuple[float, ...]:
         """Return the example count and the sums of labels, predictions and losses, in the order of Sums."""
         if self._columns.of_numbers:
             losses = (predictions - labels) ** 2
@@ -227,7 +229,7 @@ class StreamObserver:
             float(losses @ losses),
         )
 
-    def _count(self, seen: Observation, fids: U64, dense: F32, positive: Bool) -> None:
+    def _count_features(self, seen: Observation, fids: U64, dense: F32, positive: Bool) -> None:
         buckets = (fids * _SPREAD >> _TO_BUCKET).astype(np.int64)
         buckets[(fids & _IDENTITY) == _NO_IDENTITY] = MISSING
         if dense.shape[1]:
@@ -250,7 +252,7 @@ class _KnownIds:
         self._new: Bool = np.zeros(1 << 20, np.bool_)
         self._old = self._new.copy()
         self._places: I32 = np.zeros(len(self._new), np.int32)
-        self._marks = 0
+        self._marked_count = 0
 
     def record(self, fids: U64) -> Bool:
         """Mark feature IDs as seen, and return a mask of those that were new."""
@@ -261,13 +263,13 @@ class _KnownIds:
         # An ID that occurs several times is new only once.
         found: Bool = ~(is_marked | self._old[at]) & (self._places[at] == places)
         self._new[at] = True
-        self._marks += at.size - int(np.count_nonzero(is_marked))
-        if self._marks > len(self._new) // 4:
-            self._old, self._new, self._marks = self._new, np.zeros_like(self._new), 0
+        self._marked_count += at.size - int(np.count_nonzero(is_marked))
+        if self._marked_count > len(self._new) // 4:
+            self._old, self._new, self._marked_count = self._new, np.zeros_like(self._new), 0
         return found
 
 
-def _sample_of(
+def _sample_batch(
     batch: Batch,
     most: int,
     columns: ObservedColumns,
@@ -282,7 +284,7 @@ def _sample_of(
     if labels.ndim > 1:  # only the first label is observed
         labels, predictions, served = labels[:, 0], predictions[:, 0], served[:, 0]
     labels = labels[step]
-    fids = [_first_of(column, step) for column in batch.columns.values()]
+    fids = [_first_fids(column, step) for column in batch.columns.values()]
     n = len(labels)
     return _Sample(
         windows=np.full(n, window) if windows is None else windows[step],
@@ -294,7 +296,7 @@ def _sample_of(
     )
 
 
-def _first_of(column: FidColumn, step: slice) -> U64:
+def _first_fids(column: FidColumn, step: slice) -> U64:
     """Return each sampled example's first feature ID, or the ID for a missing value."""
     if column.offsets is None:
         return column.fids[step]
@@ -305,7 +307,7 @@ def _first_of(column: FidColumn, step: slice) -> U64:
     return np.where(begins < ends, found, _NO_IDENTITY)
 
 
-def _norm(gradients: Mapping[str, F32]) -> float:
+def _gradient_norm(gradients: Mapping[str, F32]) -> float:
     flat = (
         gradient.reshape(-1)
         for name, gradient in gradients.items()

@@ -35,18 +35,18 @@ class Overdispersion:
         self.state: F64 = np.array([1.0, 0.0, 0.0, 0.0])
 
     @property
-    def size(self) -> float:
+    def factor(self) -> float:
         median, _, squares, by_chance = self.state.tolist()
         return float(max(1.0, median, squares / by_chance if by_chance else 1.0))
 
-    def count(self, examples: float, before: F64) -> None:
+    def add_window_count(self, examples: float, before: F64) -> None:
         """Add a normal time window's example count. `before` has the last 12 (or NaN), newest first."""
         median, windows, *means = self.state.tolist()
         both = examples + before[0]
         if both >= _LEAST_EXAMPLES:
             windows += 1
             square = np.array((examples - before[0]) ** 2 / both)
-            median = float(moved_median(np.array(median), square, windows))
+            median = float(update_running_median(np.array(median), square, windows))
         middle, oldest = before[_STAY - 1], before[2 * _STAY - 1]
         if not np.isnan(oldest):
             away, by_chance = middle - (examples + oldest) / 2, middle + (examples + oldest) / 4
@@ -59,7 +59,7 @@ class Overdispersion:
         self.state = np.array([median, windows, *means])
 
 
-def moved_median(median: F64, squares: F64, windows: float) -> F64:
+def update_running_median(median: F64, squares: F64, windows: float) -> F64:
     """Update a running median estimate of the variance ratio, given normalized squared differences.
 
     `windows` counts the updates including this one. NaN is ignored, and the result is at least 1.

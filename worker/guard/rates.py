@@ -42,7 +42,7 @@ class UsualRate(NamedTuple):
     most: float
 
 
-class _Counted(NamedTuple):
+class _WindowCount(NamedTuple):
     examples: float
     fewest: float
     most: float
@@ -50,7 +50,7 @@ class _Counted(NamedTuple):
 
 def usual_rate(examples: SeasonalBaseline, at_us: int) -> UsualRate:
     """Return the usual examples per time window at `at_us`, based on past windows without anomalies."""
-    usual = examples.usual(at_us)[:, 0]
+    usual = examples.expected_at(at_us)[:, 0]
     if np.isnan(usual).all():
         return UsualRate(0.0, np.nan, np.inf)
     most = [usual[0], *(_OTHER_DAYS * usual[1:]), examples.recent[_BEFORE, 0]]
@@ -66,51 +66,55 @@ class RateGuard:
     def __init__(self) -> None:
         self.largest = LargestDeviations(2)
         self.clump = 1.0
-        self._windows: deque[_Counted] = deque(maxlen=_MOST_WINDOWS)
+        self._windows: deque[_WindowCount] = deque(maxlen=_MOST_WINDOWS)
         # When an example last arrived, in windows, and that window's count at the time.
-        self._came, self._had = 0.0, 0.0
-        self._closed = 0
-        self._was_out = False
+        self._last_arrival, self._last_arrival_count = 0.0, 0.0
+        self._closed_windows = 0
+        self._was_abnormal = False
 
-    def look(self, at: float, examples: float, usual: UsualRate) -> bool:
+    def check_window(self, at: float, examples: float, usual: UsualRate) -> bool:
         """Return whether an open window already has too many examples, or the stream has gone silent.
 
         `at` is the current time in windows: 7.5 is the middle of window 7.
         """
-        silent = self._silent(at, examples)
+        silent = self._silence_in_windows(at, examples)
         is_silent = silent >= _SILENT and silent * usual.fewest >= _LEAST_MISSING * self.clump
         # Scale the limit to the elapsed part of the window.
         passed = max(at - int(at), _LEAST_PASSED)
-        return is_silent or self._is_out(
-            0.0, self._often(_Counted(examples, usual.fewest, usual.most * passed))
+        return is_silent or self._is_out_of_range(
+            0.0, self._high_rate_score(_WindowCount(examples, usual.fewest, usual.most * passed))
         )
 
-    def close(self, number: int, examples: float, usual: UsualRate) -> tuple[bool, F64]:
+    def close_window(self, number: int, examples: float, usual: UsualRate) -> tuple[bool, F64]:
         """Return whether a finished window's example rate is anomalous, and its (low, high) log ratios."""
-        self._silent(number + 1.0, examples)
-        self._had, self._closed = 0.0, number + 1
-        window = _Counted(examples, usual.fewest, usual.most)
-        rarely, often = self._rarely(window), self._often(window)
+        self._silence_in_windows(number + 1.0, examples)
+        self._last_arrival_count, self._closed_windows = 0.0, number + 1
+        window = _WindowCount(examples, usual.fewest, usual.most)
+        rarely, often = self._low_rate_score(window), self._high_rate_score(window)
         self._windows.append(window)
-        is_out = self._was_out = self._is_out(rarely, often)
+        is_out = self._was_abnormal = self._is_out_of_range(rarely, often)
         if is_out:
             # Report each anomaly once.
             self._windows.clear()
         return is_out, np.array([rarely, often])
 
-    def _silent(self, at: float, examples: float) -> float:
+    def _silence_in_windows(self, at: float, examples: float) -> float:
         """Return the time since the last example arrived, measured in window lengths."""
         # Windows that were not observed do not count as silence.
-        if examples > self._had or at > self._closed + 1:
-            self._came, self._had, self._closed = at, examples, int(at)
-        return at - self._came
+        if examples > self._last_arrival_count or at > self._closed_windows + 1:
+            self._last_arrival, self._last_arrival_count, self._closed_windows = (
+                at,
+                examples,
+                int(at),
+            )
+        return at - self._last_arrival
 
-    def _is_out(self, rarely: float, often: float) -> bool:
+    def _is_out_of_range(self, rarely: float, often: float) -> bool:
         limits = np.maximum([_RARELY, _OFTEN], _BY_LARGEST * self.largest.values)
-        limits *= _WHILE_OUT if self._was_out else 1.0
+        limits *= _WHILE_OUT if self._was_abnormal else 1.0
         return bool(rarely > limits[0] or often > limits[1])
 
-    def _often(self, window: _Counted) -> float:
+    def _high_rate_score(self, window: _WindowCount) -> float:
         """Return log(example rate / usual maximum), or 0 if the rate is not significantly too high."""
         examples = most = 0.0
         for recent in (window, *reversed(self._windows)):
@@ -121,7 +125,7 @@ class RateGuard:
                 return float(np.log((examples + 1) / (most + 1)))
         return 0.0
 
-    def _rarely(self, window: _Counted) -> float:
+    def _low_rate_score(self, window: _WindowCount) -> float:
         """Return log(usual minimum / example rate), or 0 if the rate is not significantly too low."""
         examples = fewest = 0.0
         for recent in (window, *reversed(self._windows)):

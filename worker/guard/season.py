@@ -27,25 +27,25 @@ class SeasonalBaseline:
         self._hours: F64 = np.full((HOURS, _DAYS, width), np.nan)
         # Per hour: the day of its newest value, and the number of windows averaged in it.
         self._newest: F64 = np.full((HOURS, 2), -1.0)
-        # The cached result of usual(), and its hour.
+        # The cached result of expected_at(), and its hour.
         self._hour = -1
         self._usual: F64 = np.full((4, width), np.nan)
 
-    def usual(self, at_us: int) -> F64:
+    def expected_at(self, at_us: int) -> F64:
         """Return each metric's recent median, then its medians for the 3 nearest hours of the day.
 
         The result is float64[4, width].
         """
         if self._hour != at_us // HOUR_US:
             self._hour = at_us // HOUR_US
-            self._usual[1:] = median(self._hours[hours_near(at_us)].transpose(1, 0, 2))
+            self._usual[1:] = nan_median(self._hours[adjacent_hours(at_us)].transpose(1, 0, 2))
         return self._usual
 
-    def learn(self, begin_us: int, row: F64) -> None:
+    def add_window(self, begin_us: int, row: F64) -> None:
         """Add a window's metrics, float64[width]."""
         self.recent = np.roll(self.recent, 1, axis=0)
         self.recent[0] = row
-        self._usual[0] = median(self.recent)
+        self._usual[0] = nan_median(self.recent)
         day, hour = divmod(begin_us // HOUR_US, HOURS)
         if self._newest[hour, 0] != day:
             self._hours[hour] = np.roll(self._hours[hour], 1, axis=0)
@@ -59,24 +59,24 @@ class SeasonalBaseline:
 
     def to_dict(self) -> dict[str, Any]:
         arrays = {"recent": self.recent, "hours": self._hours, "newest": self._newest}
-        return {name: pack(values) for name, values in arrays.items()}
+        return {name: pack_floats(values) for name, values in arrays.items()}
 
     def load(self, state: Mapping[str, Any], saved: Bool | None = None) -> None:
-        """Restore a result of to_dict(). See unpack() for `saved`. Raises KeyError or ValueError if invalid."""
-        self.recent = unpack(state["recent"], self.recent, saved)
-        self._hours = unpack(state["hours"], self._hours, saved)
-        self._newest = unpack(state["newest"], self._newest)
-        self._usual[0] = median(self.recent)
+        """Restore a result of to_dict(). See unpack_floats() for `saved`. Raises KeyError or ValueError if invalid."""
+        self.recent = unpack_floats(state["recent"], self.recent, saved)
+        self._hours = unpack_floats(state["hours"], self._hours, saved)
+        self._newest = unpack_floats(state["newest"], self._newest)
+        self._usual[0] = nan_median(self.recent)
         self._hour = -1
 
 
-def hours_near(at_us: int) -> list[int]:
+def adjacent_hours(at_us: int) -> list[int]:
     """Return a time's UTC hour and the two adjacent hours, each from 0 to 23."""
     hour = at_us // HOUR_US
     return [(hour + away) % HOURS for away in (-1, 0, 1)]
 
 
-def median(values: F64) -> F64:
+def nan_median(values: F64) -> F64:
     """Return the median over the first axis, ignoring NaN. An all-NaN column gives NaN."""
     ordered, rows = np.sort(values, axis=0), len(values)
     if not np.isnan(ordered[-1]).any():  # NaN sorts last
@@ -89,12 +89,12 @@ def median(values: F64) -> F64:
     return found
 
 
-def pack(values: F64) -> bytes:
+def pack_floats(values: F64) -> bytes:
     """Serialize as float32, which is precise enough for comparisons."""
     return values.astype("<f4").tobytes()
 
 
-def unpack(data: bytes, like: F64, saved: Bool | None = None) -> F64:
+def unpack_floats(data: bytes, like: F64, saved: Bool | None = None) -> F64:
     """Deserialize float32 bytes into a float64 array shaped like `like`. Raises ValueError on a mismatch.
 
     saved: A mask of the positions on the last axis that the data has. The others keep the values of `like`.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.worker.guard.observation import MISSING, ObservedColumns, Sums
+from trilith.worker.guard.observation import MISSING, ObservedColumns, WindowTotals
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, Bool
@@ -78,25 +78,27 @@ class MetricSet:
             np.int64,
         )
 
-    def of(self, seen: Observation, references: F64) -> WindowMetrics:
+    def compute(self, seen: Observation, references: F64) -> WindowMetrics:
         """Compute the monitored metrics from the summary (`seen`) of one window of training data.
 
         references: float64[k, columns, BUCKETS, 2], baseline distributions. Drift is measured to the nearest.
         """
-        sums, sample = Sums(*seen.sums.tolist()), max(seen.sample, _TINY)
+        sums, sample = WindowTotals(*seen.sums.tolist()), max(seen.sampled_count, _TINY)
         chance = 1 / np.sqrt(sample)
         counts = seen.values.sum(axis=2)
         totals = np.maximum(counts.sum(axis=1), _TINY)
         present = counts[:, :MISSING]
         largest = present.max(axis=1, initial=0.0)
-        stream, noise = self._of_stream(seen, sums, references)
+        stream, noise = self._stream_metrics(seen, sums, references)
         ids = len(self.columns.ids)
-        missing = share_angle(counts[:, MISSING], totals)
-        heaviest = share_angle(largest, totals)
-        distribution = _distance(counts / totals[:, None], references) - _bias(present, totals)
-        unseen = share_angle(seen.unseen[:, 1], np.maximum(seen.unseen[:, 0], _TINY))
+        missing = share_to_angle(counts[:, MISSING], totals)
+        heaviest = share_to_angle(largest, totals)
+        distribution = _js_divergence(counts / totals[:, None], references) - _divergence_bias(
+            present, totals
+        )
+        unseen = share_to_angle(seen.unseen[:, 1], np.maximum(seen.unseen[:, 0], _TINY))
         unseen[seen.unseen[:, 0] == 0] = np.nan
-        mean, deviation = moments_of(seen)
+        mean, deviation = numeric_moments(seen)
         parts = (missing, heaviest, distribution)
         values = [stream, *(part[:ids] for part in parts), unseen]
         values += [*(part[ids:] for part in parts), mean]
@@ -104,41 +106,43 @@ class MetricSet:
         noises.append(deviation * chance)
         return WindowMetrics(np.concatenate(values), np.concatenate(noises))
 
-    def counts(self, usual: F64) -> Bool:
+    def checked_mask(self, usual: F64) -> Bool:
         """Return a mask of the metrics to check. Some metrics are skipped for nearly constant columns."""
         found = np.ones(len(self.names), np.bool_)
-        found[self._varying] = share_of(usual[self._heaviest]) < _VARIED
+        found[self._varying] = angle_to_share(usual[self._heaviest]) < _VARIED
         return found
 
-    def comparable(self, values: F64) -> F64:
+    def to_test_scale(self, values: F64) -> F64:
         """Return monitored metrics on the scale for anomaly tests, where the positive rate is in log odds."""
         scaled = values.copy()
-        share = np.clip(share_of(values[..., LABEL]), _LEAST_RATE, 1 - _LEAST_RATE)
+        share = np.clip(angle_to_share(values[..., LABEL]), _LEAST_RATE, 1 - _LEAST_RATE)
         scaled[..., LABEL] = np.log(share / (1 - share))
         return scaled
 
-    def _of_stream(self, seen: Observation, sums: Sums, references: F64) -> tuple[F64, F64]:
+    def _stream_metrics(
+        self, seen: Observation, sums: WindowTotals, references: F64
+    ) -> tuple[F64, F64]:
         n = max(sums.sample, _TINY)
         values, noise = np.full(len(STREAM), np.nan), np.full(len(STREAM), 1 / np.sqrt(n))
         records = sums.examples + sums.rejected
-        values[REJECTED] = share_angle(np.array(sums.rejected), np.array(max(records, _TINY)))
+        values[REJECTED] = share_to_angle(np.array(sums.rejected), np.array(max(records, _TINY)))
         noise[REJECTED] = 1 / np.sqrt(max(records, 1.0))
         if sums.gradients:
             values[GRADIENT] = sums.norms / sums.gradients
-            noise[GRADIENT] = _deviation(sums.gradients, sums.norms, sums.norms_squared) / np.sqrt(
-                sums.gradients
-            )
+            noise[GRADIENT] = _standard_deviation(
+                sums.gradients, sums.norms, sums.norms_squared
+            ) / np.sqrt(sums.gradients)
         if not self.columns.of_numbers:
-            values[LABEL] = share_angle(np.array(sums.labels), np.array(n))
-            values[ASSOCIATION] = min(_association(seen, sums.labels / n, references), 0.0)
+            values[LABEL] = share_to_angle(np.array(sums.labels), np.array(n))
+            values[ASSOCIATION] = min(_label_correlation(seen, sums.labels / n, references), 0.0)
         own = slice(ENTROPY, RANKING + 1)
-        values[own], noise[own] = self._of_predictions(sums)
-        served = Sums(0.0, 0.0, *seen.served.tolist())
+        values[own], noise[own] = self._prediction_metrics(sums)
+        served = WindowTotals(0.0, 0.0, *seen.served.tolist())
         if served.sample >= _LEAST_SERVED:
-            values[-len(OF_SERVED) :], noise[-len(OF_SERVED) :] = self._of_predictions(served)
+            values[-len(OF_SERVED) :], noise[-len(OF_SERVED) :] = self._prediction_metrics(served)
         return values, noise
 
-    def _of_predictions(self, sums: Sums) -> tuple[F64, F64]:
+    def _prediction_metrics(self, sums: WindowTotals) -> tuple[F64, F64]:
         """Return the entropy, calibration and ranking metrics, and their standard errors."""
         n = max(sums.sample, _TINY)
         chance = 1 / np.sqrt(n)
@@ -157,7 +161,7 @@ class MetricSet:
         few = min(sums.labels, n - sums.labels) if not self.columns.of_numbers else n
         if few >= _LEAST_LABELS and usual > 0:
             entropy = sums.losses / n / usual
-            own = _deviation(n, sums.losses, sums.losses_squared) * chance / usual
+            own = _standard_deviation(n, sums.losses, sums.losses_squared) * chance / usual
             # The rate in the denominator is noisy too.
             entropy_noise = own + entropy / np.sqrt(few)
             varied = max(sums.predictions_squared / n - predicted * predicted, 0.0)
@@ -168,30 +172,30 @@ class MetricSet:
         return values, np.array([entropy_noise, calibration_noise, chance])
 
 
-def moments_of(seen: Observation) -> tuple[F64, F64]:
+def numeric_moments(seen: Observation) -> tuple[F64, F64]:
     """Return the mean and standard deviation of asinh(value) per numeric column, or NaN if it has no values."""
     n, total, squares = np.where(seen.moments[:, :1] > 0, seen.moments, np.nan).T
     mean = total / n
     return mean, np.sqrt(np.maximum(squares / n - mean * mean, 0.0))
 
 
-def share_angle(part: F64, whole: F64) -> F64:
+def share_to_angle(part: F64, whole: F64) -> F64:
     """Apply the variance-stabilizing arcsine transform to the fractions part / whole (Anscombe 1948)."""
     share = (part + 0.375) / (whole + 0.75)
     found: F64 = 2 * np.arcsin(np.sqrt(np.clip(share, 0.0, 1.0)))
     return found
 
 
-def share_of(angle: F64) -> F64:
+def angle_to_share(angle: F64) -> F64:
     found: F64 = np.sin(angle / 2) ** 2
     return found
 
 
-def _deviation(n: float, total: float, squares: float) -> float:
+def _standard_deviation(n: float, total: float, squares: float) -> float:
     return float(np.sqrt(max(squares / n - (total / n) ** 2, 0.0)))
 
 
-def _distance(shares: F64, references: F64) -> F64:
+def _js_divergence(shares: F64, references: F64) -> F64:
     """Return each column's Jensen-Shannon divergence from its nearest reference, in bits."""
     if not len(references):
         return np.full(len(shares), np.nan)
@@ -203,13 +207,13 @@ def _distance(shares: F64, references: F64) -> F64:
     return found
 
 
-def _bias(present: F64, totals: F64) -> F64:
+def _divergence_bias(present: F64, totals: F64) -> F64:
     filled = (present > 0).sum(axis=1)
     found: F64 = filled / (8 * np.log(2) * totals)
     return found
 
 
-def _association(seen: Observation, rate: float, references: F64) -> float:
+def _label_correlation(seen: Observation, rate: float, references: F64) -> float:
     """Return how well labels correlate with the usual positive rates of their feature values.
 
     Flipped labels make this negative. The model's own metrics miss them, because it learns the flip.
@@ -226,7 +230,7 @@ def _association(seen: Observation, rate: float, references: F64) -> float:
     size = (counts * effect**2).sum() * len(effect) * rate * (1 - rate)
     return float(
         (effect * (seen.values[..., 1] - counts * rate)).sum()
-        / np.sqrt(max(size * seen.sample, _TINY))
+        / np.sqrt(max(size * seen.sampled_count, _TINY))
     )
 
 
@@ -234,7 +238,7 @@ def describe_anomaly(name: str, value: float, usual: float) -> str:
     """Describe an anomalous metric and its usual value."""
     kind, _, column = name.partition(" of ")
     if kind in _SHARES:
-        value, usual = (float(share_of(np.array(number))) for number in (value, usual))
+        value, usual = (float(angle_to_share(np.array(number))) for number in (value, usual))
     elif kind == "mean":
         value, usual = float(np.sinh(value)), float(np.sinh(usual))
     elif kind in ("calibration", "served calibration", "gradient"):

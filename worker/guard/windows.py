@@ -10,7 +10,7 @@ from trilith.worker.guard.observation import Observation
 if TYPE_CHECKING:
     from collections.abc import Collection, Hashable, Iterator
 
-    from trilith.worker.guard.observation import Observed, ObservedColumns
+    from trilith.worker.guard.observation import ObservedColumns, ObservedWindows
 
 # After a longer gap in event time, the windows in between are skipped.
 _LONGEST_GAP_US = 7 * 86_400_000_000
@@ -19,7 +19,7 @@ _LONGEST_WAIT_S = 2.0
 
 
 @dataclass(slots=True)
-class _Source:
+class _WorkerObservations:
     """One worker's data statistics for its current partitions, and its idle time since the last record."""
 
     clock_us: int = 0
@@ -37,64 +37,66 @@ class GuardWindows:
     def __init__(self, columns: ObservedColumns, window_s: float) -> None:
         self._columns = columns
         self._window_us = round(window_s * 1e6)
-        self._sources: dict[Hashable, _Source] = {}
-        self._next: int | None = None
+        self._sources: dict[Hashable, _WorkerObservations] = {}
+        self._next_window: int | None = None
 
-    def number_at(self, event_ts_us: int) -> int:
+    def window_index_at(self, event_ts_us: int) -> int:
         return event_ts_us // self._window_us
 
-    def begin_at(self, number: int) -> None:
+    def reset_to_window(self, number: int) -> None:
         """Discard all collected data statistics, and ignore the time windows before index `number`."""
         self._sources.clear()
-        self._next = number
+        self._next_window = number
 
-    def record(self, source: Hashable, observed: Observed) -> None:
-        known = self._sources.setdefault(source, _Source())
+    def record(self, source: Hashable, observed: ObservedWindows) -> None:
+        known = self._sources.setdefault(source, _WorkerObservations())
         if observed.clock_us != known.clock_us:
             known.clock_us, known.quiet_us = observed.clock_us, 0
         known.first = observed.first
         known.windows.update(observed.windows)
 
-    def wait(self, source: Hashable, seconds: float) -> None:
+    def add_idle_time(self, source: Hashable, seconds: float) -> None:
         """Add `seconds` to the time that a worker has been idle, waiting for records."""
         if source in self._sources:
             self._sources[source].quiet_us += round(min(seconds, _LONGEST_WAIT_S) * 1e6)
 
-    def closed(self, live: Collection[Hashable]) -> Iterator[tuple[int, Observation]]:
+    def take_closed_windows(self, live: Collection[Hashable]) -> Iterator[tuple[int, Observation]]:
         """Yield the time windows that closed since the last call, in order. `live` lists active workers."""
-        clock_us = self._clock_us(live)
+        clock_us = self._watermark_us(live)
         if clock_us is None:
             return
         end = clock_us // self._window_us
-        if self._next is None:
+        if self._next_window is None:
             # Skip the first window, which began before the job did.
-            self._next = 1 + min(source.first for source in self._sources.values())
-        if (end - self._next) * self._window_us > _LONGEST_GAP_US:
-            self._next = end
+            self._next_window = 1 + min(source.first for source in self._sources.values())
+        if (end - self._next_window) * self._window_us > _LONGEST_GAP_US:
+            self._next_window = end
         # Skip windows that the workers passed too quickly to observe.
         known = (min([source.first, *source.windows]) for source in self._sources.values())
-        self._next = max(self._next, min(known))
-        while self._next < end:
-            number, self._next = self._next, self._next + 1
+        self._next_window = max(self._next_window, min(known))
+        while self._next_window < end:
+            number, self._next_window = self._next_window, self._next_window + 1
             if any(
                 number in source.windows or source.first <= number
                 for source in self._sources.values()
             ):
-                yield number, self._sum(number)
+                yield number, self._merge_window(number)
         for key, source in list(self._sources.items()):
-            source.windows = {n: seen for n, seen in source.windows.items() if n >= self._next}
+            source.windows = {
+                n: seen for n, seen in source.windows.items() if n >= self._next_window
+            }
             if not source.windows and key not in live:
                 del self._sources[key]
 
-    def open(self, live: Collection[Hashable]) -> tuple[int, Observation, float] | None:
+    def current_window(self, live: Collection[Hashable]) -> tuple[int, Observation, float] | None:
         """Return the unfinished time window's index, its data statistics, and the fraction elapsed."""
-        clock_us = self._clock_us(live)
-        if clock_us is None or self._next is None:
+        clock_us = self._watermark_us(live)
+        if clock_us is None or self._next_window is None:
             return None
-        passed = (clock_us - self._next * self._window_us) / self._window_us
-        return self._next, self._sum(self._next), min(max(passed, 0.0), 1.0)
+        passed = (clock_us - self._next_window * self._window_us) / self._window_us
+        return self._next_window, self._merge_window(self._next_window), min(max(passed, 0.0), 1.0)
 
-    def _clock_us(self, live: Collection[Hashable]) -> int | None:
+    def _watermark_us(self, live: Collection[Hashable]) -> int | None:
         """Return the watermark: the event time up to which all observations are complete."""
         clocks = [
             source.clock_us + source.quiet_us
@@ -103,9 +105,9 @@ class GuardWindows:
         ]
         return max(min(clocks), max(clocks) - self._window_us) if clocks else None
 
-    def _sum(self, number: int) -> Observation:
+    def _merge_window(self, number: int) -> Observation:
         found = Observation.empty(self._columns)
         for source in self._sources.values():
             if number in source.windows:
-                found = found.plus(source.windows[number])
+                found = found.merged_with(source.windows[number])
         return found

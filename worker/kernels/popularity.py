@@ -7,8 +7,8 @@ import math
 import numpy as np
 
 from trilith.base.arrays import F32, I32, I64, U32, U64, Bool, Int
-from trilith.base.jit.decorators import called_with, inlined, kernel
-from trilith.ps.kernels.counters import LAST, CounterLayout, count, reach
+from trilith.base.jit.decorators import inlined, kernel, with_signature
+from trilith.ps.kernels.counters import LAST, CounterLayout, advance_windows, count_outcome
 from trilith.ps.kernels.intrinsics import load
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
@@ -38,7 +38,7 @@ def find_rows(fids: U64, keys: U64, index: I32, known: Int, places: I64) -> Int:
 
 
 @inlined
-def _lately(
+def _recent_count(
     rows: U32, row: Int, tick: Int, outcome: Int, layout: CounterLayout, panes: I64
 ) -> float:
     """Return an item's views (outcome 0) or clicks (outcome 1) in the sliding window ending at time `tick`."""
@@ -59,11 +59,11 @@ def _lately(
 
 
 @inlined
-def _bin(logarithm: float) -> int:
+def _histogram_bin(logarithm: float) -> int:
     return min(max(int(logarithm * _PER_STEP), 0), BINS - 1)
 
 
-@called_with(matrices="scores", cubes="histogram")
+@with_signature(matrices="scores", cubes="histogram")
 @kernel
 def score_by_clicks(
     places: I64,
@@ -91,37 +91,37 @@ def score_by_clicks(
         if begin == end:
             continue
         tick = ticks[begin]
-        clicks = _lately(rows, 0, tick, 1, layout, panes)
-        views = _lately(rows, 0, tick, 0, layout, panes)
+        clicks = _recent_count(rows, 0, tick, 1, layout, panes)
+        views = _recent_count(rows, 0, tick, 0, layout, panes)
         if has_before:
-            clicks += _lately(before, 0, tick, 1, layout, panes)
-            views += _lately(before, 0, tick, 0, layout, panes)
+            clicks += _recent_count(before, 0, tick, 1, layout, panes)
+            views += _recent_count(before, 0, tick, 0, layout, panes)
         usual = (clicks + 1.0) / (max(views, clicks) + 10.0)
         for i in range(begin, end):
             clicks, views = 0.0, 0.0
             if places[i] >= 0:
-                clicks = _lately(rows, places[i], tick, 1, layout, panes)
-                views = _lately(rows, places[i], tick, 0, layout, panes)
+                clicks = _recent_count(rows, places[i], tick, 1, layout, panes)
+                views = _recent_count(rows, places[i], tick, 0, layout, panes)
                 if has_before:
-                    clicks += _lately(before, places[i], tick, 1, layout, panes)
-                    views += _lately(before, places[i], tick, 0, layout, panes)
+                    clicks += _recent_count(before, places[i], tick, 1, layout, panes)
+                    views += _recent_count(before, places[i], tick, 0, layout, panes)
             rate = (clicks + usual * _PRIOR) / (max(views, clicks) + _PRIOR)
             scores[0, i], scores[1, i] = np.float32(clicks), np.float32(rate)
             kind = np.int64(clicked[i])
-            histogram[0, kind, _bin(math.log1p(clicks))] += weights[i]
-            histogram[1, kind, _bin(math.log(rate) + BINS / _PER_STEP)] += weights[i]
+            histogram[0, kind, _histogram_bin(math.log1p(clicks))] += weights[i]
+            histogram[1, kind, _histogram_bin(math.log(rate) + BINS / _PER_STEP)] += weights[i]
         for i in range(begin, end):
-            _record(rows, 0, ticks[i], clicked[i], layout, panes)
+            _count_impression(rows, 0, ticks[i], clicked[i], layout, panes)
             if places[i] >= 0:
-                _record(rows, places[i], ticks[i], clicked[i], layout, panes)
+                _count_impression(rows, places[i], ticks[i], clicked[i], layout, panes)
 
 
 @inlined
-def _record(
+def _count_impression(
     rows: U32, row: Int, tick: Int, is_clicked: bool, layout: CounterLayout, panes: I64
 ) -> None:
     at = row * layout.width
-    reach(rows, at, tick, layout, panes)
-    count(rows, at, tick, 0, layout, panes)
+    advance_windows(rows, at, tick, layout, panes)
+    count_outcome(rows, at, tick, 0, layout, panes)
     if is_clicked:
-        count(rows, at, tick, 1, layout, panes)
+        count_outcome(rows, at, tick, 1, layout, panes)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import F32, F64, I64, U64, Bool, Int
-from trilith.base.jit.decorators import called_with, kernel
+from trilith.base.jit.decorators import kernel, with_signature
 
 
 @kernel
@@ -23,7 +23,7 @@ def number_impressions(keys: U64, places: I64, reach: Int, numbers: I64) -> None
         numbers[i] = number
 
 
-@called_with(matrices="sums")
+@with_signature(matrices="sums")
 @kernel
 def rank_impressions(
     scores: F32, clicked: Bool, begins: I64, ideal: F64, unit: float, sums: I64
@@ -75,7 +75,7 @@ def rank_impressions(
             sums[i, 4] = np.int64(np.rint(0.5 * won * n / (clicks * (n - clicks)) * unit))
 
 
-@called_with(matrices="others sums")
+@with_signature(matrices="others sums")
 @kernel
 def compare_impressions(others: F32, clicked: Bool, begins: I64, unit: float, sums: I64) -> None:
     """Write each impression's AUC terms for k baseline scores to `sums` (int64[m, 1 + k]).

@@ -44,20 +44,20 @@ class ClosedWindows:
     columns: Columns
 
     @classmethod
-    def of(cls, windows: Mapping[int, Any], *, of_numbers: bool) -> ClosedWindows:
+    def from_windows(cls, windows: Mapping[int, Any], *, of_numbers: bool) -> ClosedWindows:
         """Create an instance from a mapping of time window numbers to their metric sums."""
         numbers = sorted(windows)
         columns: Columns = {}
         for place, name in enumerate((SettledNumbers if of_numbers else SettledSums)._fields):
             values = [windows[number][place] for number in numbers]
             is_float = of_numbers or name in _MAYBE_UNKNOWN
-            columns[name] = np.array(values, np.float64) if is_float else _integers(values)
+            columns[name] = np.array(values, np.float64) if is_float else _to_integer_array(values)
         return cls(of_numbers, np.array(numbers, np.int64), columns)
 
     @classmethod
     @cache
     def empty(cls, *, of_numbers: bool) -> ClosedWindows:
-        return cls.of({}, of_numbers=of_numbers)
+        return cls.from_windows({}, of_numbers=of_numbers)
 
     def __len__(self) -> int:
         return len(self.numbers)
@@ -74,13 +74,13 @@ class ClosedWindows:
         kind = SettledNumbers if self.of_numbers else SettledSums
         return dict(zip(self.numbers[first:].tolist(), map(kind, *columns.values()), strict=True))
 
-    def after(self, number: int) -> ClosedWindows:
+    def newer_than(self, number: int) -> ClosedWindows:
         """Return the windows whose number is above `number`."""
         first = int(self.numbers.searchsorted(number, "right"))
         columns = {name: values[first:] for name, values in self.columns.items()}
         return ClosedWindows(self.of_numbers, self.numbers[first:], columns)
 
-    def plus(self, other: ClosedWindows) -> ClosedWindows:
+    def merged_with(self, other: ClosedWindows) -> ClosedWindows:
         """Return the union of both sets of windows, adding the sums of windows that occur in both."""
         if not len(self) or not len(other):
             return self if len(self) else other
@@ -88,17 +88,17 @@ class ClosedWindows:
             numbers = np.concatenate([self.numbers, other.numbers])
             columns = {n: np.concatenate([v, other.columns[n]]) for n, v in self.columns.items()}
             return ClosedWindows(self.of_numbers, numbers, columns)
-        numbers = union(self.numbers, other.numbers)
-        own, others = self._spread(numbers), other._spread(numbers)
+        numbers = sorted_union(self.numbers, other.numbers)
+        own, others = self._reindex_columns(numbers), other._reindex_columns(numbers)
         if self.of_numbers:
             return ClosedWindows(
                 of_numbers=True,
                 numbers=numbers,
                 columns={name: own[name] + others[name] for name in own},
             )
-        return ClosedWindows(of_numbers=False, numbers=numbers, columns=_added(own, others))
+        return ClosedWindows(of_numbers=False, numbers=numbers, columns=_add_columns(own, others))
 
-    def _spread(self, numbers: I64) -> Columns:
+    def _reindex_columns(self, numbers: I64) -> Columns:
         if len(numbers) == len(self):
             return self.columns
         places, spread = numbers.searchsorted(self.numbers), {}
@@ -137,7 +137,7 @@ class ClosedWindows:
             if name in _MAYBE_UNKNOWN:
                 columns[name] = np.frombuffer(state[name], "<f8")
             elif "weight" in state and name in _WIDE:
-                columns[name] = _whole(np.frombuffer(state[name], "<f8"))
+                columns[name] = _floats_to_integers(np.frombuffer(state[name], "<f8"))
             elif name in _COUNT_OF:
                 columns[name] = columns[_COUNT_OF[name]] * WEIGHT_ONE
             else:
@@ -150,7 +150,7 @@ class ClosedWindows:
         return cls(of_numbers, numbers, columns)
 
 
-def union(numbers: I64, others: I64) -> I64:
+def sorted_union(numbers: I64, others: I64) -> I64:
     if np.array_equal(numbers, others):
         return numbers
     both = np.sort(np.concatenate([numbers, others]), kind="stable")
@@ -164,7 +164,7 @@ def check_ascending(numbers: I64) -> None:
         raise ValueError("the saved metrics are corrupt: the windows are out of order")
 
 
-def _added(own: Columns, other: Columns) -> Columns:
+def _add_columns(own: Columns, other: Columns) -> Columns:
     is_own, is_other = other["examples"] == 0, own["examples"] == 0
     unknown: dict[str, Any] = {"auc": _mean_auc(own, other), "auc_error": np.nan}
     return {
@@ -203,11 +203,11 @@ def exact_sum(values: npt.NDArray[Any], others: npt.NDArray[Any]) -> npt.NDArray
     return values.astype(object) + others if total.min(initial=0) < 0 else total
 
 
-def _integers(values: Sequence[int]) -> npt.NDArray[Any]:
+def _to_integer_array(values: Sequence[int]) -> npt.NDArray[Any]:
     return np.array(values, np.int64 if max(values, default=0) < _INT64_END else object)
 
 
-def _whole(values: F64) -> npt.NDArray[Any]:
+def _floats_to_integers(values: F64) -> npt.NDArray[Any]:
     if np.abs(values).max(initial=0.0) < _INT64_END:
         return values.astype(np.int64)
-    return _integers([int(value) for value in values.tolist()])
+    return _to_integer_array([int(value) for value in values.tolist()])

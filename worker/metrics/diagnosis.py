@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import formatting
-from trilith.worker.metrics.summary import together
+from trilith.worker.metrics.summary import combine_summaries
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.progressive import ProgressiveMetrics
@@ -39,7 +39,7 @@ class TrainingSetup(NamedTuple):
     per_example_without_statistics: bool
 
 
-def underperformance(
+def diagnose_underperformance(
     metrics: ProgressiveMetrics, skew: WorkerSkew, setup: TrainingSetup
 ) -> Underperformance | None:
     """Return a report if the model's loss has stayed above the base-rate baseline, else None."""
@@ -52,9 +52,9 @@ def underperformance(
         ):
             break
     # If there are too few windows, as in a stream without event times, use the total.
-    found = together(recent) if len(recent) >= _LEAST_WINDOWS else total
+    found = combine_summaries(recent) if len(recent) >= _LEAST_WINDOWS else total
     found = found if found.examples >= _LEAST_EXAMPLES else total
-    share, is_floored = found.share_of_baseline, metrics.shrunk > total.examples / 2
+    share, is_floored = found.relative_loss, metrics.shrunk > total.examples / 2
     if found.examples < _LEAST_EXAMPLES or share is None or (share <= 1 and not is_floored):
         return None
     text = f"The model's loss is {share - 1:.1%} above the base-rate baseline over the last {found.examples:,} examples"
@@ -68,7 +68,7 @@ def _likely_cause(
 ) -> str:
     if skew.event_time_spread_s > _LARGE_SPREAD_S and (setup.limits_drift or skew.batches_behind):
         return (
-            f"the workers are {formatting.span(skew.event_time_spread_s)} apart in event time; "
+            f"the workers are {formatting.format_elapsed(skew.event_time_spread_s)} apart in event time; "
             "lower train.max_drift, or look for a worker that hangs"
         )
     in_flight = setup.batch_size * skew.gradient_delay

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.ingest.arrow import arrow_array, concatenated, where
-from trilith.ingest.joiner.keys import hashes_of
+from trilith.ingest.arrow import arrow_array, concat_batches, filter_rows
+from trilith.ingest.joiner.keys import hash_column
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import CORRECTS, ITEM, REQUEST, TIME
-from trilith.ingest.stream.events import only_counted
-from trilith.model.columns.arrow import dictionary
-from trilith.model.columns.values import identifiers
+from trilith.ingest.stream.events import count_only_mask
+from trilith.model.columns.arrow import dictionary_encode
+from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids
 from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
 from trilith.worker.metrics import traffic
 from trilith.worker.metrics.distinct import DistinctCount
-from trilith.worker.metrics.reach import Reach, numbers_in
-from trilith.worker.metrics.traffic import GROUPS, SHAPE, Traffic, combined
+from trilith.worker.metrics.reach import Reach, numeric_column
+from trilith.worker.metrics.traffic import GROUPS, SHAPE, Traffic, combine_traffic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -39,7 +39,7 @@ _LEAST_PERIODS, _MOST_ITEMS = 24, 128
 _REMEMBERED, _SAVED = 4_096, 32
 
 
-def columns_of(spec: LoopSpec | None) -> tuple[str, ...]:
+def earnings_columns(spec: LoopSpec | None) -> tuple[str, ...]:
     """Return the columns that Earnings reads if the records have them. Streams add `tally` themselves."""
     logged = (*_LOGGED, SOURCE, WAIT, CATALOG)
     return () if spec is None else (spec.label, REQUEST, ITEM, TIME, CORRECTS, *logged)
@@ -56,32 +56,36 @@ class Earnings:
         self.spec = spec
         self.catalog, self.reach = DistinctCount(), Reach()
         self._periods: dict[int, Traffic] = {}  # by first second, ascending
-        self._seen = self._saved = np.zeros(0, np.uint64)
+        self._seen_keys = self._saved_keys = np.zeros(0, np.uint64)
 
     def update(self, batches: Sequence[pa.RecordBatch]) -> None:
         """Count records of the examples stream, including any that are not trained on."""
-        records = concatenated(batches)
-        if (is_counter := only_counted(records)) is not None:
-            records = where(records, ~is_counter)
-        hashes, has_request = hashes_of(records, REQUEST)
+        records = concat_batches(batches)
+        if (is_counter := count_only_mask(records)) is not None:
+            records = filter_rows(records, ~is_counter)
+        hashes, has_request = hash_column(records, REQUEST)
         shown_us, is_timed = event_times(records, AFTER_ALL - 1)
         if not (is_usable := has_request & is_timed).any():
             return
         if not is_usable.all():
-            records = where(records, is_usable)
+            records = filter_rows(records, is_usable)
         keys = (hashes[:, 0] ^ hashes[:, 1])[is_usable]  # each half also chooses a partition
-        seconds, period = dictionary(arrow_array(shown_us[is_usable] // 1_000_000))
-        starts, merged = np.unique(self._starts(seconds.to_numpy().tolist()), return_inverse=True)
-        self._add(zip(starts.tolist(), self._counted(records, keys, merged[period]), strict=True))
+        seconds, period = dictionary_encode(arrow_array(shown_us[is_usable] // 1_000_000))
+        starts, merged = np.unique(
+            self._period_starts(seconds.to_numpy().tolist()), return_inverse=True
+        )
+        self._add_periods(
+            zip(starts.tolist(), self._count_traffic(records, keys, merged[period]), strict=True)
+        )
 
-    def _counted(self, records: pa.RecordBatch, keys: U64, period: I64) -> list[Traffic]:
+    def _count_traffic(self, records: pa.RecordBatch, keys: U64, period: I64) -> list[Traffic]:
         """Return the traffic of each period. `keys` and `period` give each record's request and period."""
-        position, propensity, greedy, randomly = (numbers_in(records, name) for name in _LOGGED)
-        is_impression = numbers_in(records, CORRECTS) != 1
-        clicks = numbers_in(records, self.spec.label)
+        position, propensity, greedy, randomly = (numeric_column(records, name) for name in _LOGGED)
+        is_impression = numeric_column(records, CORRECTS) != 1
+        clicks = numeric_column(records, self.spec.label)
         clicks = np.where(np.isfinite(clicks) & (is_impression | self.spec.adds_late), clicks, 0)
         self.reach.update(records, is_impression, clicks, self.spec)
-        is_first = self._firsts(keys, position, is_impression)
+        is_first = self._first_impression_mask(keys, position, is_impression)
         is_ranked = is_first & (randomly != 1)
         arm = np.where((randomly == 0) | (randomly == 1), randomly, traffic.UNASSIGNED).astype(int)
         group = (keys % np.uint64(GROUPS)).astype(int)
@@ -100,17 +104,17 @@ class Earnings:
             sums += np.bincount(cells, weights[rows], sums.size).reshape(sums.shape)
         if not self.spec.names_items or ITEM not in records.schema.names:
             return [Traffic(totals) for totals in sums]
-        items = column_fids(np.uint64(0), identifiers(records[ITEM])[0])
+        items = column_fids(np.uint64(0), to_identifiers(records[ITEM])[0])
         self.catalog.add(items)
         is_ranked &= records[ITEM].is_valid().to_numpy(zero_copy_only=False)
         items, period = items[is_ranked], period[is_ranked]
         firsts = [items[period == number] for number in range(len(sums))]
         return [
-            combined([Traffic(totals, own, np.ones(len(own)))], _MOST_ITEMS)
+            combine_traffic([Traffic(totals, own, np.ones(len(own)))], _MOST_ITEMS)
             for totals, own in zip(sums, firsts, strict=True)
         ]
 
-    def _firsts(self, keys: U64, position: F64, is_impression: Bool) -> Bool:
+    def _first_impression_mask(self, keys: U64, position: F64, is_impression: Bool) -> Bool:
         """Mark the top impression of each new request. Clients may number positions in any way, or not at all."""
         rows = np.flatnonzero(is_impression)
         # Most impressions directly follow a higher one of their request, and need no sorting.
@@ -118,12 +122,12 @@ class Earnings:
         rows = np.append(rows[:1], rows[1:][~is_lower])
         rows = rows[np.argsort(position[rows], kind="stable")]
         rows = np.sort(rows[np.unique(keys[rows], return_index=True)[1]])
-        rows = rows[~np.isin(keys[rows], self._seen, assume_unique=True)]
-        self._seen = np.append(self._seen, keys[rows])[-_REMEMBERED:]
-        self._saved = self._seen[-_SAVED:]
+        rows = rows[~np.isin(keys[rows], self._seen_keys, assume_unique=True)]
+        self._seen_keys = np.append(self._seen_keys, keys[rows])[-_REMEMBERED:]
+        self._saved_keys = self._seen_keys[-_SAVED:]
         return np.bincount(rows, minlength=len(keys)) > 0
 
-    def _starts(self, seconds: list[int]) -> list[int]:
+    def _period_starts(self, seconds: list[int]) -> list[int]:
         """Return the start of each second's period, an aligned power of two of at most half its age."""
         known = [*seconds, *self._periods]
         latest = max(known, default=0)
@@ -134,17 +138,19 @@ class Earnings:
             starts = np.where(aligned + (3 << bits) <= latest, aligned, starts)
         return list(starts.tolist())
 
-    def _add(self, periods: Iterable[tuple[int, Traffic]]) -> None:
+    def _add_periods(self, periods: Iterable[tuple[int, Traffic]]) -> None:
         every, parts = [*self._periods.items(), *periods], defaultdict(list)
-        for start, (_, period) in zip(self._starts([at for at, _ in every]), every, strict=True):
+        for start, (_, period) in zip(
+            self._period_starts([at for at, _ in every]), every, strict=True
+        ):
             parts[start].append(period)
         self._periods = {
-            start: some[0] if len(some) == 1 else combined(some, _MOST_ITEMS)
+            start: some[0] if len(some) == 1 else combine_traffic(some, _MOST_ITEMS)
             for start, some in sorted(parts.items())
         }
 
     def total(self) -> Traffic:
-        return combined(self._periods.values())
+        return combine_traffic(self._periods.values())
 
     def periods(self, *, complete: bool = False) -> list[tuple[int, Traffic]]:
         """Return each period's first Unix second and its traffic, oldest first.
@@ -167,7 +173,7 @@ class Earnings:
                 break
             found.append(period)
             requests, clicks = requests + period.requests, clicks - period.clicks
-        return combined(found)
+        return combine_traffic(found)
 
     def metrics(self) -> dict[str, float | None]:
         """Return the metrics of all traffic as loop_NAME, and those of recent traffic as loop_recent_NAME."""
@@ -182,17 +188,19 @@ class Earnings:
             found[f"{prefix}_effective_items"] = shown.effective_items and min(
                 shown.effective_items, items
             )
-            if total.ranked < total.requests:
+            if total.ranked_requests < total.requests:
                 names = (f"{prefix}_lift{end}" for end in ("", "_low", "_high"))
                 found.update(zip(names, clicked.lift or (None,) * 3, strict=True))
         found |= self.reach.metrics()
         return {**found, "loop_requests": total.requests, "loop_clicks": total.clicks}
 
     def merge(self, other: Earnings) -> None:
-        self._add(other._periods.items())
+        self._add_periods(other._periods.items())
         self.catalog = self.catalog.union(other.catalog)
         self.reach.merge(other.reach)
-        self._seen = self._saved = np.append(self._saved, other._saved)[-_REMEMBERED:]
+        self._seen_keys = self._saved_keys = np.append(self._saved_keys, other._saved_keys)[
+            -_REMEMBERED:
+        ]
 
     def to_dict(self) -> dict[str, Any]:
         """Return the entries that the state of ProgressiveMetrics has for a closed loop."""
@@ -201,16 +209,19 @@ class Earnings:
         }
         own = {"label": self.spec.label, "catalog": self.catalog.to_bytes(), "periods": periods}
         reach = {"reach": self.reach.to_dict()} if self.reach else {}
-        return {"earnings": {**own, **reach}, "latest_requests": self._saved.tobytes()}
+        return {"earnings": {**own, **reach}, "latest_requests": self._saved_keys.tobytes()}
 
-    def begin_after(self, state: Mapping[str, Any]) -> None:
+    def reset_after(self, state: Mapping[str, Any]) -> None:
         """Remember the latest requests of a saved state, so that they are not counted again."""
-        self._seen = np.frombuffer(state.get("latest_requests", b""), np.uint64)
+        self._seen_keys = np.frombuffer(state.get("latest_requests", b""), np.uint64)
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore a result of to_dict(). Raises KeyError, TypeError or ValueError."""
-        self.begin_after(state)
-        self._saved, self.catalog = self._seen, DistinctCount(state["earnings"]["catalog"])
+        self.reset_after(state)
+        self._saved_keys, self.catalog = (
+            self._seen_keys,
+            DistinctCount(state["earnings"]["catalog"]),
+        )
         for start, (sums, items, firsts) in state["earnings"]["periods"].items():
             ids = np.frombuffer(items, np.uint64)
             self._periods[int(start)] = Traffic(

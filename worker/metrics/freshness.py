@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.worker.metrics.sums import ScoreSums, logits_of, weight_units
+from trilith.worker.metrics.sums import ScoreSums, clipped_logits, weight_units
 from trilith.worker.metrics.windows import EventTimeWindows
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class FreshnessMetrics:
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None
     ) -> None:
         """Record the predictions of the live model and of its frozen copy. Skip examples with a NaN."""
-        logits = [logits_of(live), logits_of(frozen)]
+        logits = [clipped_logits(live), clipped_logits(frozen)]
         good = ~np.isnan(logits[0]) & ~np.isnan(logits[1])
         units = None
         if weights is not None:

@@ -9,8 +9,8 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.model.columns.arrow import Lists, is_list, lists_of, plain
-from trilith.model.columns.values import texts
+from trilith.model.columns.arrow import ListColumn, as_lists, is_list, simplify
+from trilith.model.columns.values import as_strings
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.sums import ScoreSums
@@ -59,13 +59,15 @@ class GroupedSums:
         counts = np.bincount(codes, minlength=len(names))
         present = np.flatnonzero(counts)
         rows = np.zeros(len(names), np.int64)
-        rows[present] = self._rows_of([names[i] for i in present], counts[present])
+        rows[present] = self._assign_group_rows([names[i] for i in present], counts[present])
         self._sums.add(logits, labels, rows[codes], weights)
 
     def summaries(self) -> dict[str, MetricSummary]:
         """Return the metrics by value, most frequent first and OTHER last."""
-        shown = self._by_count()[: self.capacity]
-        rest = np.array([self._rows[name] for name in self._by_count()[self.capacity :]], np.int64)
+        shown = self._groups_by_count()[: self.capacity]
+        rest = np.array(
+            [self._rows[name] for name in self._groups_by_count()[self.capacity :]], np.int64
+        )
         other = self._new_sums(1)
         rest = np.append(rest, 0)
         other.add_rows(self._sums, rest, np.zeros_like(rest))
@@ -75,9 +77,9 @@ class GroupedSums:
         return found
 
     def merge(self, other: GroupedSums) -> None:
-        names = other._by_count()
+        names = other._groups_by_count()
         counts = np.array([other._sums.examples[other._rows[name]] for name in names], np.int64)
-        into = self._rows_of(names, counts)
+        into = self._assign_group_rows(names, counts)
         rows = np.array([other._rows[name] for name in names], np.int64)
         self._sums.add_rows(other._sums, np.append(rows, 0), np.append(into, 0))
 
@@ -95,46 +97,49 @@ class GroupedSums:
         self._sums.load(state["sums"])
         self._rows = {name: row for row, name in enumerate(values, start=1)}
 
-    def _rows_of(self, names: list[str], counts: I64) -> I64:
+    def _assign_group_rows(self, names: list[str], counts: I64) -> I64:
         """Return each group's row in the metric sums. New groups get a new row, or row 0 if none is free."""
         new = [i for i, name in enumerate(names) if name not in self._rows]
         if len(self._rows) + len(new) > 2 * self.capacity:
-            self._retire()
+            self._evict_rare_groups()
             new = [i for i, name in enumerate(names) if name not in self._rows]
         new.sort(key=lambda i: (-int(counts[i]), names[i]))
         for i in new[: 2 * self.capacity - len(self._rows)]:
             self._rows[names[i]] = len(self._rows) + 1
         return np.array([self._rows.get(name, 0) for name in names], np.int64)
 
-    def _retire(self) -> None:
-        kept, gone = self._by_count()[: self.capacity], self._by_count()[self.capacity :]
+    def _evict_rare_groups(self) -> None:
+        kept, gone = (
+            self._groups_by_count()[: self.capacity],
+            self._groups_by_count()[self.capacity :],
+        )
         rows = np.array([self._rows[name] for name in gone], np.int64)
         self._sums.add_rows(self._sums, rows, np.zeros_like(rows))
         self._sums.move_rows(np.array([0, *(self._rows[name] for name in kept)], np.int64))
         self._rows = {name: row for row, name in enumerate(kept, start=1)}
 
-    def _by_count(self) -> list[str]:
+    def _groups_by_count(self) -> list[str]:
         return sorted(self._rows, key=lambda name: (-self._sums.examples[self._rows[name]], name))
 
 
-def encode(keys: GroupKeys) -> tuple[list[str], I64]:
+def encode_group_keys(keys: GroupKeys) -> tuple[list[str], I64]:
     """Return the distinct values as strings, and each example's index into them as int64[n].
 
     Strings are canonical (model.columns.canonical), so a value has one name in all file formats. A list becomes one
     joined value, so that an odd record cannot stop the stream.
     """
     if isinstance(keys, pa.Array):
-        column = plain(keys)
+        column = simplify(keys)
         if is_list(column.type):
-            lists = lists_of(column)
-            whole = Lists(lists.offsets, texts(lists.values)[0]).column
+            lists = as_lists(column)
+            whole = ListColumn(lists.offsets, as_strings(lists.values)[0]).column
             joined: Any = pc.binary_join(whole, "|")
             column = joined
         elif pa.types.is_nested(column.type):
-            column = texts(column)[0]
+            column = as_strings(column)[0]
         encoded: Any = column.dictionary_encode()
         names = [
-            NONE if name is None else name for name in texts(encoded.dictionary)[0].to_pylist()
+            NONE if name is None else name for name in as_strings(encoded.dictionary)[0].to_pylist()
         ]
         codes = encoded.indices.fill_null(len(names)).to_numpy(zero_copy_only=False)
         return [*names, NONE], codes.astype(np.int64)

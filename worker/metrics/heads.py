@@ -51,9 +51,9 @@ class HeadMetrics(ProgressiveMetrics):
     ) -> list[WindowSummary]:
         """Add predictions for all labels, and return the first label's newly closed windows."""
         for head, other in enumerate(self.others.values(), start=1):
-            own, counts = _given(labels[:, head], weights)
+            own, counts = _mask_missing_labels(labels[:, head], weights)
             other.update(probabilities[:, head], own, event_ts_us, groups, records, counts, shown)
-        own, counts = _given(labels[:, 0], weights)
+        own, counts = _mask_missing_labels(labels[:, 0], weights)
         return super().update(probabilities[:, 0], own, event_ts_us, groups, records, counts, shown)
 
     def record_served(
@@ -66,19 +66,19 @@ class HeadMetrics(ProgressiveMetrics):
                 )
         super().record_served(served[:, 0], at_training[:, 0], labels[:, 0], event_ts_us, weights)
 
-    def compare(
+    def add_frozen_predictions(
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None
     ) -> None:
         for head, other in enumerate(self.others.values(), start=1):
-            own, counts = _given(labels[:, head], weights)
-            other.compare(live[:, head], frozen[:, head], own, event_ts_us, counts)
-        own, counts = _given(labels[:, 0], weights)
-        super().compare(live[:, 0], frozen[:, 0], own, event_ts_us, counts)
+            own, counts = _mask_missing_labels(labels[:, head], weights)
+            other.add_frozen_predictions(live[:, head], frozen[:, head], own, event_ts_us, counts)
+        own, counts = _mask_missing_labels(labels[:, 0], weights)
+        super().add_frozen_predictions(live[:, 0], frozen[:, 0], own, event_ts_us, counts)
 
-    def begin_after(self, state: Mapping[str, Any]) -> None:
-        super().begin_after(state)
+    def reset_after(self, state: Mapping[str, Any]) -> None:
+        super().reset_after(state)
         for name, other in self.others.items():
-            other.begin_after(state.get("others", {}).get(name, {}))
+            other.reset_after(state.get("others", {}).get(name, {}))
 
     def merge(self, other: ProgressiveMetrics) -> None:
         super().merge(other)
@@ -90,8 +90,8 @@ class HeadMetrics(ProgressiveMetrics):
         others = {name: metrics.to_dict() for name, metrics in self.others.items()}
         return {**super().to_dict(), "others": others}
 
-    def _restore(self, state: Mapping[str, Any]) -> list[str]:
-        resets = super()._restore(state)
+    def _restore_state(self, state: Mapping[str, Any]) -> list[str]:
+        resets = super()._restore_state(state)
         states = state.get("others", {})
         for name, metrics in self.others.items():
             if name in states:
@@ -113,7 +113,7 @@ def new_metrics(spec: MetricsSpec) -> ProgressiveMetrics:
     return HeadMetrics(spec) if spec.heads else ProgressiveMetrics(spec)
 
 
-def _given(labels: F32, weights: F32 | None) -> tuple[F32, F32 | None]:
+def _mask_missing_labels(labels: F32, weights: F32 | None) -> tuple[F32, F32 | None]:
     """Return labels and weights in which missing labels have weight 0."""
     missing = np.isnan(labels)
     if not missing.any():

@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64
 
 
-def sums_without_each(values: F64) -> F64:
+def leave_one_out_sums(values: F64) -> F64:
     """Return the total of n data blocks, then the n totals that each omit one block: float64[1 + n, ...]."""
     total = values.sum(axis=0, keepdims=True)
     return np.concatenate([total, total - values])
 
 
-def margin_of(without_each: F64, *, level: float) -> float:
+def jackknife_margin(without_each: F64, *, level: float) -> float:
     """Return the half-width of a metric's confidence interval at `level`, such as 0.95.
 
     `without_each` is the metric without each of n blocks, in stream order. n must be at least 8.
@@ -30,10 +30,10 @@ def margin_of(without_each: F64, *, level: float) -> float:
     n = len(without_each)
     variance = (n - 1) / n * float(np.square(np.diff(without_each)).sum()) / 2
     # Successive differences overlap, so they have about 2n/3 degrees of freedom.
-    return student_t(level, 2 * n // 3) * math.sqrt(variance)
+    return student_t_quantile(level, 2 * n // 3) * math.sqrt(variance)
 
 
-def student_t(level: float, freedom: int) -> float:
+def student_t_quantile(level: float, freedom: int) -> float:
     """Return the two-sided quantile of Student's t, to about 0.01 for 5 or more degrees of freedom.
 
     Uses the expansion around the normal distribution (Abramowitz and Stegun 26.7.5).

@@ -48,7 +48,7 @@ class LoopProblem(NamedTuple):
         return f"{self.text}; likely cause: {self.cause}"
 
 
-def loop_problem(earnings: Earnings | None) -> LoopProblem | None:
+def diagnose_loop(earnings: Earnings | None) -> LoopProblem | None:
     """Return the symptoms of an unhealthy closed loop with their likely cause, or None."""
     if earnings is None:
         return None
@@ -57,16 +57,20 @@ def loop_problem(earnings: Earnings | None) -> LoopProblem | None:
     if (lift is None or lift.low <= 0) and _has_collapsed(recent, items, explores=bool(explores)):
         found.append(
             f"The loop has collapsed: one of {items:,} items came first in "
-            f"{recent.top_item_share:.0%} of the last {recent.ranked:,} requests"
+            f"{recent.top_item_share:.0%} of the last {recent.ranked_requests:,} requests"
         )
     if lift is not None and lift.low <= 0 and lift.high < _SMALL_LIFT:
-        found.append(f"The loop shows no gain over random slates: the lift is {_interval(*lift)}")
+        found.append(
+            f"The loop shows no gain over random slates: the lift is {_format_interval(*lift)}"
+        )
     clicked = earnings.recent(clicks=2 * _LEAST_CLICKS)
     # It takes less evidence to explain a symptom than to raise a warning.
-    if earnings.spec.logs_all and (text := _unshown(clicked, 10 if found else _LEAST_CLICKS)):
+    if earnings.spec.logs_all and (
+        text := _diagnose_unshown(clicked, 10 if found else _LEAST_CLICKS)
+    ):
         return LoopProblem(". ".join([*found, text]), _UNSHOWN)
     cause = _NO_CLICKS if not clicked.clicks else _BLIND if explores else _GREEDY
-    if recent.clicks and recent.ranked == recent.requests:
+    if recent.clicks and recent.ranked_requests == recent.requests:
         cause += ". If one item really is the best, serve.random_share will show a lift"
     return LoopProblem(". ".join(found), cause) if found else None
 
@@ -80,12 +84,17 @@ def current_lift(earnings: Earnings) -> Lift | None:
 
 def _has_collapsed(recent: Traffic, items: int, *, explores: bool) -> bool:
     share, effective = recent.top_item_share, recent.effective_items
-    if not share or not effective or recent.ranked < _LEAST_REQUESTS or items < _LEAST_ITEMS:
+    if (
+        not share
+        or not effective
+        or recent.ranked_requests < _LEAST_REQUESTS
+        or items < _LEAST_ITEMS
+    ):
         return False
     return share >= _ALWAYS if explores else effective <= min(_FEW, max(_FEWEST, items / 10))
 
 
-def _unshown(recent: Traffic, least_clicks: int) -> str | None:
+def _diagnose_unshown(recent: Traffic, least_clicks: int) -> str | None:
     logged, clicks = recent.sums[:, POSITIONS].cumsum(axis=1)
     last = int((clicks >= (1 - _STRAY) * clicks[-1]).argmax())
     if clicks[-1] < least_clicks or logged[last] >= (1 - _MOST) * logged[-1]:
@@ -101,14 +110,18 @@ def judge_loop(earnings: Earnings) -> tuple[bool | None, str]:
     """Return whether a loop is good, and why. Only a measured lift makes it good."""
     recent, lift = earnings.recent(complete=True), current_lift(earnings)
     text = f"The loop earns {recent.clicks_per_request or 0:#.3g} clicks per request."
-    if (problem := loop_problem(earnings)) is not None:
+    if (problem := diagnose_loop(earnings)) is not None:
         return False, f"{text} {problem}."
     if lift is None:
-        fix = "more random traffic" if recent.ranked < recent.requests else "serve.random_share"
+        fix = (
+            "more random traffic"
+            if recent.ranked_requests < recent.requests
+            else "serve.random_share"
+        )
         return None, f"{text} Measuring its lift over random slates needs {fix}."
-    text += f" Its lift over random slates is {_interval(*lift)}"
+    text += f" Its lift over random slates is {_format_interval(*lift)}"
     return (True, f"{text}.") if lift.low > 0 else (None, f"{text}, which shows no gain yet.")
 
 
-def _interval(value: float, low: float, high: float) -> str:
+def _format_interval(value: float, low: float, high: float) -> str:
     return f"{value:+.0%} (95% interval {low:+.0%} to {high:+.0%})"

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 SOURCE_HEADINGS = ("source", "impressions", "clicks", "click rate")
 
 
-def loop_figures(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str]]:
+def loop_metrics(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str]]:
     """Format a closed loop's metrics as (name, value, note). Other jobs have none."""
     found = []
     for name, style in (
@@ -36,8 +36,8 @@ def loop_figures(metrics: Mapping[str, float | None]) -> list[tuple[str, str, st
         note = f"of {metrics['loop_catalog_items']:,.0f} items shown"
         found.append(("catalog coverage", f"{coverage:.1%}", note))
     if (wait_s := metrics.get("loop_new_item_wait_p50_s")) is not None:
-        note = f"median; p90 {formatting.seconds(metrics['loop_new_item_wait_p90_s'])}"
-        found.append(("new item wait", formatting.seconds(wait_s), note))
+        note = f"median; p90 {formatting.format_seconds(metrics['loop_new_item_wait_p90_s'])}"
+        found.append(("new item wait", formatting.format_seconds(wait_s), note))
     return found
 
 
@@ -58,7 +58,7 @@ def source_rows(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str
             name.replace("_", " "),
             f"{shown:,.0f}",
             f"{clicks:,.0f}",
-            formatting.metric(clicks / shown if shown else None),
+            formatting.format_metric(clicks / shown if shown else None),
         )
         for name, shown, clicks in source_counts(metrics)
     ]

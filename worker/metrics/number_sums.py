@@ -39,7 +39,7 @@ class SettledNumbers(NamedTuple):
     deviance: float = 0.0
     entropy: float = 0.0
 
-    def plus(self, other: SettledNumbers) -> SettledNumbers:
+    def merged_with(self, other: SettledNumbers) -> SettledNumbers:
         return SettledNumbers(*map(sum, zip(self, other, strict=True)))
 
     def summary(self) -> MetricSummary:
@@ -96,11 +96,11 @@ class NumberSums:
         else:
             np.add.at(self._sums, rows, found)
 
-    def settled(self, row: int = 0) -> SettledNumbers:
+    def to_totals(self, row: int = 0) -> SettledNumbers:
         return SettledNumbers(*self._sums[row].tolist())
 
     def summary(self, row: int = 0) -> MetricSummary:
-        return self.settled(row).summary()
+        return self.to_totals(row).summary()
 
     def add_rows(self, other: NumberSums, rows: I64, into: I64) -> None:
         """Add the `rows` of `other`, which may be this object, to the rows `into`."""

@@ -14,7 +14,7 @@ from trilith.ps.kernels.counters import LAST, TICK_S, add_counters, counter_layo
 from trilith.worker.errors import MetricsError
 from trilith.worker.kernels.popularity import BINS, find_rows, score_by_clicks
 from trilith.worker.metrics.auc import binned_auc
-from trilith.worker.metrics.sums import WEIGHT_ONE, pack, unpack
+from trilith.worker.metrics.sums import WEIGHT_ONE, pack_counts, unpack_counts
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -46,7 +46,7 @@ class Popularity:
 
     def __init__(self) -> None:
         self._histogram: I64 = np.zeros((_SCORES, 2, BINS), np.int64)
-        self._set(np.array([_ALL]), np.zeros((1, _LAYOUT.width), np.uint32), None)
+        self._rebuild_table(np.array([_ALL]), np.zeros((1, _LAYOUT.width), np.uint32), None)
 
     def update(
         self,
@@ -59,21 +59,23 @@ class Popularity:
         """Return each shown item's recent clicks and CTR (float32[2, n]), then update the counts."""
         starts = slate_starts(groups, np.arange(len(groups)))
         if are_adjacent(starts):
-            return self._update(shown, starts, clicked, event_ts_us, weights)
+            return self._score_and_count(shown, starts, clicked, event_ts_us, weights)
         order = np.argsort(starts, kind="stable")
         own = None if weights is None else weights[order]
-        found = self._update(shown[order], starts[order], clicked[order], event_ts_us[order], own)
+        found = self._score_and_count(
+            shown[order], starts[order], clicked[order], event_ts_us[order], own
+        )
         return found[:, np.argsort(order)]
 
-    def _update(
+    def _score_and_count(
         self, shown: U64, groups: I64, clicked: Bool, event_ts_us: I64, weights: I64 | None
     ) -> F32:
         n = len(shown)
         scores = np.empty((_SCORES, n), np.float32)
         if not n:
             return scores
-        self._make_room(min(n, _CAPACITY // 4))
-        places = self._find(shown)
+        self._ensure_capacity(min(n, _CAPACITY // 4))
+        places = self._find_or_add_rows(shown)
         ticks = event_ts_us // (1_000_000 * TICK_S) + 1
         score_by_clicks(
             places,
@@ -82,7 +84,7 @@ class Popularity:
             clicked,
             np.full(n, WEIGHT_ONE) if weights is None else weights,
             self._rows.reshape(-1),
-            self._before.reshape(-1),
+            self._previous_rows.reshape(-1),
             _LAYOUT,
             _PANES,
             scores,
@@ -96,29 +98,29 @@ class Popularity:
 
     def merge(self, other: Popularity) -> None:
         self._histogram += other._histogram
-        keys, rows = other._counted()
-        self._add(keys, rows)
+        keys, rows = other._recent_counts()
+        self._add_counts(keys, rows)
 
-    def begin_after(self, state: Mapping[str, Any]) -> None:
+    def reset_after(self, state: Mapping[str, Any]) -> None:
         """Start from restored click counts, which are used to score items but left out of to_dict()."""
         known = Popularity()
         known.load(state)
-        keys, rows = known._counted()
-        self._set(keys, np.zeros_like(rows), rows)
+        keys, rows = known._recent_counts()
+        self._rebuild_table(keys, np.zeros_like(rows), rows)
 
     def to_dict(self) -> dict[str, Any]:
-        keys, rows = self._counted()
+        keys, rows = self._recent_counts()
         return {
             "keys": keys.astype("<u8").tobytes(),
-            "rows": [pack(column.astype(np.int64)) for column in rows.T],
-            "histogram": pack(self._histogram.reshape(-1)),
+            "rows": [pack_counts(column.astype(np.int64)) for column in rows.T],
+            "histogram": pack_counts(self._histogram.reshape(-1)),
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore the counts from to_dict() output. Invalid input raises MetricsError or a built-in error."""
         keys = np.frombuffer(state["keys"], "<u8").astype(np.uint64)
-        rows = np.array([unpack(column) for column in state["rows"]], np.uint32).T
-        histogram = unpack(state["histogram"])
+        rows = np.array([unpack_counts(column) for column in state["rows"]], np.uint32).T
+        histogram = unpack_counts(state["histogram"])
         if (
             rows.shape != (len(keys), _LAYOUT.width)
             or not 0 < len(keys) <= _CAPACITY
@@ -127,43 +129,45 @@ class Popularity:
         ):
             raise MetricsError("invalid metrics state: the recent click counts are incomplete")
         self._histogram = histogram.reshape(self._histogram.shape)
-        self._set(keys, rows, None)
+        self._rebuild_table(keys, rows, None)
 
-    def _set(self, keys: U64, rows: U32, before: U32 | None, more: int = 0) -> None:
+    def _rebuild_table(self, keys: U64, rows: U32, before: U32 | None, more: int = 0) -> None:
         # Allocate little, because merging the workers' reports creates many of these objects.
         capacity = min(1 << max(len(keys) + more, 2).bit_length(), _CAPACITY)
         self._keys: U64 = np.zeros(capacity, np.uint64)
         self._index: I32 = np.full(2 * capacity, -1, np.int32)
-        self._known: Int = 0
-        self._find(keys)
-        self._rows: U32 = _with_room(rows, capacity)
-        self._before: U32 = _NO_ROWS if before is None else _with_room(before, capacity)
+        self._item_count: Int = 0
+        self._find_or_add_rows(keys)
+        self._rows: U32 = _pad_to_capacity(rows, capacity)
+        self._previous_rows: U32 = (
+            _NO_ROWS if before is None else _pad_to_capacity(before, capacity)
+        )
 
-    def _make_room(self, more: int) -> None:
+    def _ensure_capacity(self, more: int) -> None:
         """Make room for `more` items, by growing the table or by dropping the least clicked items."""
-        known = int(self._known)
+        known = int(self._item_count)
         if known + more > _CAPACITY:
-            self._forget()
+            self._evict_least_clicked()
         elif known + more > len(self._keys):
-            before = self._before[:known] if len(self._before) else None
-            self._set(self._keys[:known], self._rows[:known], before, more)
+            before = self._previous_rows[:known] if len(self._previous_rows) else None
+            self._rebuild_table(self._keys[:known], self._rows[:known], before, more)
 
-    def _find(self, keys: U64) -> I64:
+    def _find_or_add_rows(self, keys: U64) -> I64:
         """Return each item's row in the click count table (int64[n]), adding new items; -1 if it is full."""
         places = np.empty(len(keys), np.int64)
-        self._known = find_rows(keys, self._keys, self._index, self._known, places)
+        self._item_count = find_rows(keys, self._keys, self._index, self._item_count, places)
         return places
 
-    def _counted(self) -> tuple[U64, U32]:
+    def _recent_counts(self) -> tuple[U64, U32]:
         """Return the item IDs that have recent counts, and those counts. The first row is the overall total."""
-        rows = self._rows[: self._known]
+        rows = self._rows[: self._item_count]
         kept = _is_recent(rows, int(rows[0, LAST]))
         kept[0] = True
-        return self._keys[: self._known][kept], rows.compress(kept, axis=0)
+        return self._keys[: self._item_count][kept], rows.compress(kept, axis=0)
 
-    def _add(self, keys: U64, rows: U32) -> None:
-        self._make_room(len(keys))
-        places = self._find(keys)
+    def _add_counts(self, keys: U64, rows: U32) -> None:
+        self._ensure_capacity(len(keys))
+        places = self._find_or_add_rows(keys)
         has_room = places >= 0
         if not has_room.all():
             places, rows = places[has_room], rows[has_room]
@@ -172,19 +176,23 @@ class Popularity:
         # Viewing each row as one item makes the copy several times faster.
         self._rows.view(_ROW)[:, 0][places] = own.view(_ROW)[:, 0]
 
-    def _forget(self) -> None:
+    def _evict_least_clicked(self) -> None:
         """Drop the least clicked items from the click count table, until it is at most half full."""
-        rows = self._rows[: self._known]
-        both = [rows] if not len(self._before) else [rows, self._before[: self._known]]
+        rows = self._rows[: self._item_count]
+        both = (
+            [rows]
+            if not len(self._previous_rows)
+            else [rows, self._previous_rows[: self._item_count]]
+        )
         now = max(int(rows[0, LAST]) for rows in both)
         clicks = sum(rows[:, _CLICKS].sum(axis=1) * _is_recent(rows, now) for rows in both)
         views = sum(rows[:, _VIEWS].sum(axis=1) * _is_recent(rows, now) for rows in both)
-        keys = self._keys[: self._known]
+        keys = self._keys[: self._item_count]
         order = np.lexsort((keys[1:], -views[1:].astype(np.int64), -clicks[1:].astype(np.int64)))
         kept = np.append(0, order[: _CAPACITY // 2] + 1)
         kept = kept[(views[kept] > 0) | (kept == 0)]
-        before = self._before[kept] if len(self._before) else None
-        self._set(keys[kept], rows[kept], before, _CAPACITY)
+        before = self._previous_rows[kept] if len(self._previous_rows) else None
+        self._rebuild_table(keys[kept], rows[kept], before, _CAPACITY)
 
 
 def _is_recent(rows: U32, now: int) -> Bool:
@@ -195,7 +203,7 @@ def _is_recent(rows: U32, now: int) -> Bool:
     return recent
 
 
-def _with_room(rows: U32, capacity: int) -> U32:
+def _pad_to_capacity(rows: U32, capacity: int) -> U32:
     found = np.zeros((capacity, _LAYOUT.width), np.uint32)
     found[: len(rows)] = rows
     return found

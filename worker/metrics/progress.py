@@ -49,7 +49,7 @@ class HistoryProgress:
         if self.share is not None:
             text += f": {math.floor(100 * self.share)} %"
         if self.left_s is not None:
-            text += f", live in about {_about(self.left_s)}"
+            text += f", live in about {_approximate_duration(self.left_s)}"
         return text
 
 
@@ -125,7 +125,7 @@ class RunProgress(TrainingCounters):
         return self.state == "stopped"
 
 
-def _about(seconds: float) -> str:
+def _approximate_duration(seconds: float) -> str:
     for unit, length_s in (("d", 86_400), ("h", 3_600), ("min", 60)):
         if seconds >= length_s:
             return f"{math.ceil(seconds / length_s)} {unit}"

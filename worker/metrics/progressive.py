@@ -11,15 +11,15 @@ import numpy as np
 from trilith.model.features.slates import SLATE_REACH
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.freshness import FreshnessMetrics
-from trilith.worker.metrics.groups import GroupedSums, encode
+from trilith.worker.metrics.groups import GroupedSums, encode_group_keys
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.popularity import RULES, Popularity
 from trilith.worker.metrics.ranking import NO_IMPRESSION, NO_WINDOW, RankingMetrics, impression_keys
-from trilith.worker.metrics.repeats import Repeats
+from trilith.worker.metrics.repeats import DuplicateRowSketch
 from trilith.worker.metrics.running_rate import RunningRate
 from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.metrics.summary import PlainOrder
-from trilith.worker.metrics.sums import ScoreSums, logits_of, weight_units
+from trilith.worker.metrics.summary import PopularityBaseline
+from trilith.worker.metrics.sums import ScoreSums, clipped_logits, weight_units
 from trilith.worker.metrics.windows import EventTimeWindows
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ class ProgressiveMetrics:
 
     def clear(self) -> None:
         self.invalid = self.served = self.shrunk = self.unchecked = 0
-        self.running, self.repeats = RunningRate(), Repeats()
+        self.running, self.repeats = RunningRate(), DuplicateRowSketch()
         self._at_training: EventTimeWindows | None = None
         self._total: Any = (
             NumberSums(1) if self.spec.of_numbers else ScoreSums(1, self.spec.total_bins)
@@ -145,7 +145,7 @@ class ProgressiveMetrics:
             logits, positive = probabilities.astype(np.float64), labels.astype(np.float64)
             good = np.isfinite(logits) & np.isfinite(positive)
         else:
-            logits = logits_of(probabilities)
+            logits = clipped_logits(probabilities)
             good = ~np.isnan(logits) & ((labels == 0.0) | (labels == 1.0))
             positive = labels == 1.0
         everything = bool(good.all())
@@ -165,7 +165,7 @@ class ProgressiveMetrics:
                 raise MetricsError(
                     f"cannot group metrics by {name!r}: the batch has no such column"
                 )
-            names, codes = encode(groups[name])
+            names, codes = encode_group_keys(groups[name])
             encoded[name] = names, codes if everything else codes[good]
         self._total.add(logits, positive, weights=units)
         self.unchecked = max(0, self.unchecked - _CHECKED_PER_EXAMPLE * len(logits))
@@ -205,7 +205,7 @@ class ProgressiveMetrics:
         self.served += int(np.count_nonzero(good & ~np.isnan(served)))
         windows = self._windows_at_training()
         if windows is not None:
-            logits = logits_of(at_training)
+            logits = clipped_logits(at_training)
             good &= ~np.isnan(logits)
             units = None if units is None else units[good]
             windows.update(logits[good], labels[good] == 1.0, event_ts_us[good], units)
@@ -226,7 +226,7 @@ class ProgressiveMetrics:
         """The fraction of the examples that were scored by the prediction that was served."""
         return min(1.0, self.served / max(self.totals().examples, 1)) if self.served else 0.0
 
-    def compare(
+    def add_frozen_predictions(
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None
     ) -> None:
         """Add the frozen model's predictions for examples already passed to update(), if frozen_s is set."""
@@ -241,7 +241,7 @@ class ProgressiveMetrics:
         """Return each example's time window number, or NO_WINDOW if it is late or windows are disabled."""
         if self._windows is None:
             return np.full(len(event_ts_us), NO_WINDOW)
-        numbers, late = self._windows.numbers_of(event_ts_us)
+        numbers, late = self._windows.assign_windows(event_ts_us)
         return np.where(late, NO_WINDOW, numbers)
 
     def totals(self) -> MetricSummary:
@@ -252,7 +252,7 @@ class ProgressiveMetrics:
         """Return the metrics of how well the items of each slate are ranked, or None if not measured."""
         return None if self._ranking is None else self._ranking.total()
 
-    def plain_order(self) -> PlainOrder | None:
+    def popular_baseline(self) -> PopularityBaseline | None:
         """Return the metrics of the better popularity baseline (clicks or CTR), or None if not measured."""
         if self._popularity is None or self._ranking is None:
             return None
@@ -263,18 +263,18 @@ class ProgressiveMetrics:
         at = max(range(len(found)), key=lambda at: (found[at][2] or 0.0, found[at][1] or 0.0))
         own, other = (None, None) if latest is None else (latest.gauc, latest.others[at])
         both = None if own is None or other is None else (own, other)
-        return PlainOrder(*found[at], latest=both)
+        return PopularityBaseline(*found[at], latest=both)
 
-    def begin_after(self, state: Mapping[str, Any]) -> None:
-        """Reset the metrics, but keep the parts of the saved `state` that carried_state() lists."""
+    def reset_after(self, state: Mapping[str, Any]) -> None:
+        """Reset the metrics, but keep the parts of the saved `state` that carry_over_state() lists."""
         self.clear()
         if self.earnings is not None:
             with suppress(TypeError, ValueError):
-                self.earnings.begin_after(state)
+                self.earnings.reset_after(state)
         if self._popularity is not None and state.get("popularity") is not None:
             # If the counts are unreadable, start without them.
             with suppress(MetricsError, KeyError, TypeError, ValueError):
-                self._popularity.begin_after(state["popularity"])
+                self._popularity.reset_after(state["popularity"])
 
     def latest_window(self) -> WindowSummary | None:
         """Return the latest closed window, or None."""
@@ -307,7 +307,7 @@ class ProgressiveMetrics:
         """The number of examples that arrived after their window closed. The totals include them."""
         return self._windows.late if self._windows is not None else 0
 
-    def groups(self, column: str) -> dict[str, MetricSummary]:
+    def metrics_by_group(self, column: str) -> dict[str, MetricSummary]:
         """Return the metrics by value of a column, most frequent first. Raises MetricsError if not in group_by."""
         if column not in self._groups:
             raise MetricsError(f"metrics are not grouped by {column!r}; add it to group_by")
@@ -381,7 +381,7 @@ class ProgressiveMetrics:
         """
         self.clear()
         try:
-            return self._restore(state)
+            return self._restore_state(state)
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
             self.clear()
             raise MetricsError(f"invalid metrics state: {error!r}") from error
@@ -389,14 +389,14 @@ class ProgressiveMetrics:
             self.clear()
             raise
 
-    def _restore(self, state: Mapping[str, Any]) -> list[str]:
+    def _restore_state(self, state: Mapping[str, Any]) -> list[str]:
         if state["version"] != _VERSION:
             raise MetricsError(
                 f"the metrics state has version {state['version']}, expected {_VERSION}"
             )
         old = state["spec"]
 
-        def changed(*names: str) -> str:
+        def describe_changes(*names: str) -> str:
             return ", ".join(
                 f"{name} was {old[name]}, is {getattr(self.spec, name)}"
                 for name in names
@@ -407,22 +407,22 @@ class ProgressiveMetrics:
             return ["all metrics (the loss function changed)"]
         resets: list[str] = []
         self.invalid = int(state["invalid"])
-        if difference := changed("total_bins"):
+        if difference := describe_changes("total_bins"):
             resets.append(f"metrics in total ({difference})")
         else:
             self._total.load(state["total"])
             self.served, self.shrunk = int(state.get("served", 0)), int(state.get("shrunk", 0))
             self.unchecked = int(state.get("unchecked", 0))
             self.running = RunningRate(state.get("running"))
-            self.repeats = Repeats(state.get("repeats"))
+            self.repeats = DuplicateRowSketch(state.get("repeats"))
         if self._windows is not None:
-            if difference := changed("window_s", "lateness_s", "window_bins"):
+            if difference := describe_changes("window_s", "lateness_s", "window_bins"):
                 resets.append(f"metrics by window ({difference})")
             else:
                 self._windows.load(state["windows"])
                 if "at_training" in state and (own := self._windows_at_training()) is not None:
                     own.load(state["at_training"])
-        difference = changed("group_capacity", "group_bins")
+        difference = describe_changes("group_capacity", "group_bins")
         for name, group in self._groups.items():
             if name not in state["groups"]:
                 resets.append(f"metrics by {name} (new in group_by)")
@@ -434,7 +434,9 @@ class ProgressiveMetrics:
             # States of older releases have no ranking metrics.
             if state.get("ranking") is None:
                 resets.append("metrics by impression (new)")
-            elif difference := changed("impression_column", "ndcg_at", "window_s", "lateness_s"):
+            elif difference := describe_changes(
+                "impression_column", "ndcg_at", "window_s", "lateness_s"
+            ):
                 resets.append(f"metrics by impression ({difference})")
             else:
                 self._ranking.load(state["ranking"], others=old.get("shown") == self.spec.shown)
@@ -443,16 +445,16 @@ class ProgressiveMetrics:
         if self._popularity is not None and is_same and state.get("popularity") is not None:
             self._popularity.load(state["popularity"])
         if self._freshness is not None and state.get("freshness") is not None:
-            if difference := changed("frozen_s", "window_s", "lateness_s"):
+            if difference := describe_changes("frozen_s", "window_s", "lateness_s"):
                 resets.append(f"metrics of the frozen model ({difference})")
             else:
                 self._freshness.load(state["freshness"])
         # States of older releases have no top-k metrics. Start them from zero without a message.
         if self.retrieval is not None and state.get("retrieval") is not None:
-            if difference := changed("top_k"):
+            if difference := describe_changes("top_k"):
                 resets.append(f"top-k metrics ({difference})")
             else:
-                self.retrieval.load(state["retrieval"], windows=not changed("window_s"))
+                self.retrieval.load(state["retrieval"], windows=not describe_changes("window_s"))
         if self.earnings is not None and "earnings" in state:
             if state["earnings"]["label"] != self.earnings.spec.label:
                 resets.append("clicks per request (the label changed)")
@@ -461,8 +463,8 @@ class ProgressiveMetrics:
         return resets
 
 
-def carried_state(state: Mapping[str, Any]) -> dict[str, Any]:
+def carry_over_state(state: Mapping[str, Any]) -> dict[str, Any]:
     """Extract the popularity baseline's click counts and a loop's latest request IDs from a saved metrics state."""
     found = {name: state[name] for name in ("popularity", "latest_requests") if name in state}
-    others = {name: carried_state(other) for name, other in state.get("others", {}).items()}
+    others = {name: carry_over_state(other) for name, other in state.get("others", {}).items()}
     return {**found, "others": others} if others else found

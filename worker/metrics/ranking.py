@@ -21,10 +21,10 @@ from trilith.worker.kernels.ranking import (
     number_impressions,
     rank_impressions,
 )
-from trilith.worker.metrics.closed_windows import check_ascending, exact_sum, union
+from trilith.worker.metrics.closed_windows import check_ascending, exact_sum, sorted_union
 from trilith.worker.metrics.groups import NONE
 from trilith.worker.metrics.summary import RankingSummary
-from trilith.worker.metrics.sums import SUM_UNIT, pack, unpack
+from trilith.worker.metrics.sums import SUM_UNIT, pack_counts, unpack_counts
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -54,7 +54,7 @@ class _Examples(NamedTuple):
     windows: I64
     others: F32
 
-    def of(self, rows: I64 | Bool) -> _Examples:
+    def take(self, rows: I64 | Bool) -> _Examples:
         return _Examples(
             keys=self.keys[rows],
             places=self.places[rows],
@@ -64,7 +64,7 @@ class _Examples(NamedTuple):
             others=self.others[rows],
         )
 
-    def followed_by(self, other: _Examples) -> _Examples:
+    def concat(self, other: _Examples) -> _Examples:
         return _Examples(
             keys=np.concatenate([self.keys, other.keys]),
             places=np.concatenate([self.places, other.places]),
@@ -75,7 +75,7 @@ class _Examples(NamedTuple):
         )
 
 
-def _no_examples(others: int) -> _Examples:
+def _empty_examples(others: int) -> _Examples:
     return _Examples(
         keys=np.empty(0, np.uint64),
         places=np.empty(0, np.int64),
@@ -97,22 +97,22 @@ class _Sums(NamedTuple):
     windows: I64
 
     @classmethod
-    def of(cls, sums: I64, windows: I64) -> _Sums:
+    def from_impressions(cls, sums: I64, windows: I64) -> _Sums:
         """Add up m impressions' metric terms, in total and per time window (`windows`, int64[m])."""
         numbers = np.unique(windows[windows != NO_WINDOW])
         by_window = [sums[windows == number].sum(axis=0) for number in numbers]
         shape = len(numbers), sums.shape[1]
         return cls(sums.sum(axis=0), numbers, np.array(by_window, np.int64).reshape(shape))
 
-    def plus(self, other: _Sums) -> _Sums:
-        numbers = union(self.numbers, other.numbers)
-        windows = exact_sum(self._spread(numbers), other._spread(numbers))
+    def merged_with(self, other: _Sums) -> _Sums:
+        numbers = sorted_union(self.numbers, other.numbers)
+        windows = exact_sum(self._reindex_windows(numbers), other._reindex_windows(numbers))
         return _Sums(exact_sum(self.total, other.total), numbers, windows)
 
-    def latest(self, most: int) -> _Sums:
+    def last_windows(self, most: int) -> _Sums:
         return _Sums(self.total, self.numbers[-most:], self.windows[-most:])
 
-    def _spread(self, numbers: I64) -> I64:
+    def _reindex_windows(self, numbers: I64) -> I64:
         """Return the per-window metric sums for the time windows `numbers`, with zeros for new windows."""
         if len(numbers) == len(self.numbers):
             return self.windows
@@ -144,12 +144,14 @@ class RankingMetrics:
         self._width = _SUMS + (1 + others if others else 0)
         self._k = k
         self._reach = reach
-        self._most_windows = windows
+        self._max_windows = windows
         self._seen = 0
-        self._pending = _no_examples(others)
-        self._settled = _Sums.of(np.empty((0, self._width), np.int64), np.empty(0, np.int64))
+        self._pending = _empty_examples(others)
+        self._settled = _Sums.from_impressions(
+            np.empty((0, self._width), np.int64), np.empty(0, np.int64)
+        )
         self._all: _Sums | None = None
-        self._ideal = np.append(0.0, np.cumsum(1.0 / np.log2(np.arange(2, k + 2))))
+        self._ideal_dcg = np.append(0.0, np.cumsum(1.0 / np.log2(np.arange(2, k + 2))))
 
     def update(
         self, keys: U64, scores: F32, clicked: Bool, windows: I64, others: F32 | None = None
@@ -164,53 +166,55 @@ class RankingMetrics:
         places = np.arange(self._seen, self._seen + len(keys))
         self._seen += len(keys)
         self._all = None
-        new = _Examples(keys, places, scores, clicked, windows, others).of(keys != NO_IMPRESSION)
-        self._pending = self._pending.followed_by(new)
+        new = _Examples(keys, places, scores, clicked, windows, others).take(keys != NO_IMPRESSION)
+        self._pending = self._pending.concat(new)
         if len(self._pending.keys) > 2 * self._reach:
-            examples, numbers, begins = self._impressions()
+            examples, numbers, begins = self._group_by_impression()
             has_ended = self._seen - examples.places[begins[:-1]] >= self._reach
-            sums, latest = self._ranked(examples, numbers, begins)
-            ended = _Sums.of(sums[has_ended], latest[has_ended])
-            self._settled = self._settled.plus(ended).latest(self._most_windows)
-            self._pending = examples.of(~has_ended[numbers])
+            sums, latest = self._ranking_terms(examples, numbers, begins)
+            ended = _Sums.from_impressions(sums[has_ended], latest[has_ended])
+            self._settled = self._settled.merged_with(ended).last_windows(self._max_windows)
+            self._pending = examples.take(~has_ended[numbers])
 
     def total(self) -> RankingSummary:
         """Return the metrics so far, including impressions that may still be incomplete."""
-        return self._summary(self._known().total)
+        return self._build_summary(self._current_sums().total)
 
     def window(self, number: int) -> RankingSummary:
-        known = self._known()
-        return self._summary(known.windows[known.numbers == number].sum(axis=0))
+        known = self._current_sums()
+        return self._build_summary(known.windows[known.numbers == number].sum(axis=0))
 
     def latest_half(self) -> RankingSummary | None:
         """Return the ranking metrics of about the latest half of the stream, or None if it is too short."""
-        windows = self._known().windows[::-1]
+        windows = self._current_sums().windows[::-1]
         mixed = windows[:, _MIXED].cumsum()
         taken = 1 + int(mixed.searchsorted(mixed.max(initial=0) / 2))
         if taken >= len(windows):
             return None
-        return self._summary(windows[:taken].sum(axis=0, dtype=object))
+        return self._build_summary(windows[:taken].sum(axis=0, dtype=object))
 
     def merge(self, other: RankingMetrics) -> None:
         """Add another object's sums, treating the pending impressions of both as complete."""
-        self._settled = self._known().plus(other._known()).latest(self._most_windows)
-        self._pending, self._all = _no_examples(self._others), None
+        self._settled = (
+            self._current_sums().merged_with(other._current_sums()).last_windows(self._max_windows)
+        )
+        self._pending, self._all = _empty_examples(self._others), None
 
     def to_dict(self) -> dict[str, Any]:
         total, numbers, by_window = self._settled
         sums = np.vstack([total, by_window])
         high = {}
         if sums.dtype == object:
-            high = {"high": pack((sums >> _LOW_BITS).astype(np.int64).reshape(-1))}
+            high = {"high": pack_counts((sums >> _LOW_BITS).astype(np.int64).reshape(-1))}
             sums = (sums & (1 << _LOW_BITS) - 1).astype(np.int64)
         keys, places, scores, clicked, windows, others = self._pending
         return {
             "seen": self._seen,
             "windows": numbers.astype("<i8").tobytes(),
-            "sums": [pack(column) for column in sums.T[:_SUMS]],
+            "sums": [pack_counts(column) for column in sums.T[:_SUMS]],
             "pending": [
                 keys.astype("<u8").tobytes(),
-                pack(places),
+                pack_counts(places),
                 scores.astype("<f4").tobytes(),
                 clicked.tobytes(),
                 windows.astype("<i8").tobytes(),
@@ -220,7 +224,7 @@ class RankingMetrics:
             **(
                 {
                     "others": others.astype("<f4").tobytes(),
-                    "compared": [pack(column) for column in sums.T[_SUMS:]],
+                    "compared": [pack_counts(column) for column in sums.T[_SUMS:]],
                 }
                 if self._others
                 else {}
@@ -231,16 +235,16 @@ class RankingMetrics:
         """Restore from to_dict() output, including the baselines' sums if `others`. Raises if it is invalid."""
         numbers = np.frombuffer(state["windows"], "<i8")
         check_ascending(numbers)
-        sums = np.array([unpack(column) for column in state["sums"]], np.int64).T
+        sums = np.array([unpack_counts(column) for column in state["sums"]], np.int64).T
         if sums.shape != (len(numbers) + 1, _SUMS):
             raise MetricsError("invalid metrics state: the sums over impressions are incomplete")
         sums = np.hstack([sums, np.zeros((len(sums), self._width - _SUMS), np.int64)])
         # States of older releases, and of jobs without a baseline, have no baseline scores.
         others = others and self._others > 0 and "others" in state
         if others:
-            sums[:, _SUMS:] = np.array([unpack(column) for column in state["compared"]]).T
+            sums[:, _SUMS:] = np.array([unpack_counts(column) for column in state["compared"]]).T
         if "high" in state:
-            high = unpack(state["high"]).reshape(len(sums), -1).astype(object) << _LOW_BITS
+            high = unpack_counts(state["high"]).reshape(len(sums), -1).astype(object) << _LOW_BITS
             width = self._width if others else _SUMS
             sums = sums.astype(object)
             sums[:, :width] += high[:, :width]
@@ -250,7 +254,7 @@ class RankingMetrics:
             compared[:] = np.frombuffer(state["others"], "<f4").reshape(compared.shape)
         pending = _Examples(
             keys=np.frombuffer(keys, "<u8").astype(np.uint64),
-            places=unpack(places),
+            places=unpack_counts(places),
             scores=np.frombuffer(scores, "<f4").astype(np.float32),
             clicked=np.frombuffer(clicked, np.uint8).astype(np.bool_),
             windows=np.frombuffer(windows, "<i8").astype(np.int64),
@@ -263,34 +267,36 @@ class RankingMetrics:
         self._all = None
         self._settled = _Sums(sums[0], numbers, sums[1:])
 
-    def _known(self) -> _Sums:
+    def _current_sums(self) -> _Sums:
         """Return the cached metric sums, including unfinished impressions. Do not modify the result."""
         if self._all is None:
             self._all = self._settled
             if len(self._pending.keys):
-                self._all = self._settled.plus(_Sums.of(*self._ranked(*self._impressions())))
+                self._all = self._settled.merged_with(
+                    _Sums.from_impressions(*self._ranking_terms(*self._group_by_impression()))
+                )
         return self._all
 
-    def _impressions(self) -> tuple[_Examples, I64, I64]:
+    def _group_by_impression(self) -> tuple[_Examples, I64, I64]:
         """Return the pending examples sorted by impression, their impression numbers, and the boundaries."""
         examples = self._pending
         if (examples.keys[1:] < examples.keys[:-1]).any():
             # A stable sort keeps the stream order within an impression.
-            examples = examples.of(np.argsort(examples.keys, kind="stable"))
+            examples = examples.take(np.argsort(examples.keys, kind="stable"))
         numbers = np.empty(len(examples.keys), np.int64)
         reach = self._reach or np.iinfo(np.int64).max
         number_impressions(examples.keys, examples.places, reach, numbers)
         begins = np.flatnonzero(numbers[1:] != numbers[:-1]) + 1
         return examples, numbers, np.concatenate([[0], begins, [len(numbers)]])
 
-    def _ranked(self, examples: _Examples, numbers: I64, begins: I64) -> tuple[I64, I64]:
+    def _ranking_terms(self, examples: _Examples, numbers: I64, begins: I64) -> tuple[I64, I64]:
         """Return the ranking metric terms of m impressions, int64[m, terms], and their time windows."""
         # One combined key sorts faster. The bits of non-negative floats sort like their values.
         bits = (examples.scores + np.float32(0)).view(np.uint32)
         order = np.argsort(numbers << 32 | ~bits)
         sums = np.zeros((len(begins) - 1, _SUMS), np.int64)
         rank_impressions(
-            examples.scores[order], examples.clicked[order], begins, self._ideal, SUM_UNIT, sums
+            examples.scores[order], examples.clicked[order], begins, self._ideal_dcg, SUM_UNIT, sums
         )
         if self._others:
             compared = np.zeros((len(sums), 1 + self._others), np.int64)
@@ -298,7 +304,7 @@ class RankingMetrics:
             sums = np.concatenate([sums, compared], axis=1)
         return sums, np.maximum.reduceat(examples.windows, begins[:-1])
 
-    def _summary(self, sums: I64) -> RankingSummary:
+    def _build_summary(self, sums: I64) -> RankingSummary:
         impressions, clicked, mixed, examples, aucs, ndcgs, reciprocal_ranks = sums[:_SUMS].tolist()
         compared, *others = sums[_SUMS:].tolist() if self._others else (0,)
         return RankingSummary(

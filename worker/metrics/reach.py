@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.ingest.joiner.keys import hashes_of
+from trilith.ingest.joiner.keys import hash_column
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import ITEM
-from trilith.model.columns.arrow import dictionary
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.columns.values import texts
+from trilith.model.columns.arrow import dictionary_encode
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.values import as_strings
 from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
 
 if TYPE_CHECKING:
@@ -55,48 +55,50 @@ class Reach:
         self, records: pa.RecordBatch, is_impression: Bool, clicks: F64, spec: LoopSpec
     ) -> None:
         """Count the records that have a catalog size. All records must have an event time."""
-        size = numbers_in(records, CATALOG)
+        size = numeric_column(records, CATALOG)
         if not (is_logged := np.isfinite(size) & (size >= 1)).any():
             return
         is_shown = is_logged & is_impression
         if SOURCE in records.schema.names:
-            names, codes = dictionary(texts(records[SOURCE])[0])
+            names, codes = dictionary_encode(as_strings(records[SOURCE])[0])
             counts = (
                 np.bincount(codes + 1, weights, len(names) + 1)[1:].tolist()
                 for weights in (is_shown, clicks * is_logged)
             )
             for name, shown, clicked in zip(names.to_pylist(), *counts, strict=True):
                 if name and (shown or clicked):
-                    self._credit(re.sub(r"[^a-z0-9]+", "_", name[:32].lower()), shown, clicked)
+                    self._credit_source(
+                        re.sub(r"[^a-z0-9]+", "_", name[:32].lower()), shown, clicked
+                    )
         at_s = event_times(records, AFTER_ALL - 1)[0] / 1e6
         last_s = at_s[is_logged].max()
         last_size = size[is_logged & (at_s == last_s)].max()
         latest = float(last_s), float(last_size), spec.item_ttl_s or math.inf
         self._latest = max(self._latest, latest)
         if spec.names_items:
-            hashes, has_item = hashes_of(records, ITEM)
-            rows = np.column_stack([hashes[:, 0] / 2.0**64, at_s, numbers_in(records, WAIT)])
+            hashes, has_item = hash_column(records, ITEM)
+            rows = np.column_stack([hashes[:, 0] / 2.0**64, at_s, numeric_column(records, WAIT)])
             rows = rows[is_shown & has_item]
             waits = rows[np.isfinite(rows[:, 2])]
             waits[:, 2] = waits[:, 2].clip(0)  # clocks may differ
-            self._add(rows[:, :2], waits)
+            self._add_shown_items(rows[:, :2], waits)
 
-    def _credit(self, name: str, impressions: float, clicks: float) -> None:
+    def _credit_source(self, name: str, impressions: float, clicks: float) -> None:
         if name not in self._sources and len(self._sources) >= _MOST_SOURCES:
             name = "other"
         before = self._sources.get(name, (0.0, 0.0))
         self._sources[name] = before[0] + impressions, before[1] + clicks
 
-    def _add(self, shown: F64, waits: F64) -> None:
+    def _add_shown_items(self, shown: F64, waits: F64) -> None:
         now_s, _, ttl_s = self._latest
         shown = np.concatenate([self._shown, shown])
         shown = shown[(shown[:, 0] < self._limit) & (shown[:, 1] >= now_s - ttl_s)]
-        shown = _one_per_item(shown[np.argsort(-shown[:, 1])])
+        shown = _first_row_per_item(shown[np.argsort(-shown[:, 1])])
         if len(shown) > _SAMPLED:
             self._limit = float(shown[_SAMPLED, 0])
         self._shown = shown[:_SAMPLED]
         waits = np.concatenate([self._waits, waits])
-        waits = _one_per_item(waits[np.lexsort((waits[:, 2], waits[:, 1]))])
+        waits = _first_row_per_item(waits[np.lexsort((waits[:, 2], waits[:, 1]))])
         self._waits = waits[np.argsort(waits[:, 1], kind="stable")[-_NEW_ITEMS:]]
 
     def metrics(self) -> dict[str, float | None]:
@@ -116,9 +118,9 @@ class Reach:
 
     def merge(self, other: Reach) -> None:
         self._latest, self._limit = max(self._latest, other._latest), min(self._limit, other._limit)
-        self._add(other._shown, other._waits)
+        self._add_shown_items(other._shown, other._waits)
         for name, counts in other._sources.items():
-            self._credit(name, *counts)
+            self._credit_source(name, *counts)
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -136,17 +138,17 @@ class Reach:
         self._shown = np.frombuffer(state["shown"]).reshape(-1, 2)
         self._waits = np.frombuffer(state["waits"]).reshape(-1, 3)
         for name, (impressions, clicks) in dict(state["sources"]).items():
-            self._credit(name, impressions, clicks)
+            self._credit_source(name, impressions, clicks)
 
 
-def _one_per_item(rows: F64) -> F64:
+def _first_row_per_item(rows: F64) -> F64:
     """Return the first row of each hash, ordered by hash."""
     found: F64 = rows[np.unique(rows[:, 0], return_index=True)[1]]
     return found
 
 
-def numbers_in(records: pa.RecordBatch, name: str) -> F64:
+def numeric_column(records: pa.RecordBatch, name: str) -> F64:
     """Return a column as float64[n], with NaN for missing values or a missing column."""
     if name not in records.schema.names:
         return np.full(records.num_rows, np.nan)
-    return numbers_of(records[name]).values
+    return parse_numbers(records[name]).values

@@ -6,7 +6,7 @@ from typing import Self
 import numpy as np
 
 from trilith.base.arrays import F32, U64
-from trilith.ingest.stream.hashing import mixed
+from trilith.ingest.stream.hashing import salted_hash
 from trilith.model.batch import Batch
 
 _SAMPLED = 512
@@ -21,17 +21,17 @@ def row_hashes(batch: Batch, *, is_timed: bool) -> U64:
         if column.offsets is None:
             words.append(column.fids)
         else:
-            sums = np.append(np.uint64(0), mixed(column.fids, 0).cumsum())
+            sums = np.append(np.uint64(0), salted_hash(column.fids, 0).cumsum())
             words.append(np.diff(sums[column.offsets]))
     n, numbers = len(words), batch.dense.view(np.uint32)
-    factors = mixed(np.arange(n + numbers.shape[1], dtype=np.uint64), 0) | np.uint64(1)
+    factors = salted_hash(np.arange(n + numbers.shape[1], dtype=np.uint64), 0) | np.uint64(1)
     hashes: U64 = np.einsum("ij,j->i", numbers, factors[n:])
     for word, factor in zip(words, factors, strict=False):
         hashes += word * factor
     return hashes
 
 
-class Repeats:
+class DuplicateRowSketch:
     """The smallest row hashes with their counts, as uint64[2, n], for the label 0 and for all other labels."""
 
     def __init__(self, saved: Sequence[bytes] | None = None) -> None:
@@ -40,17 +40,17 @@ class Repeats:
 
     def add(self, hashes: U64, labels: F32) -> None:
         # The labels 0 and 1 share a salt, so that a row with both labels has one hash.
-        hashes = mixed(hashes, (labels + (labels == 0)).view(np.uint32).astype(np.uint64))
+        hashes = salted_hash(hashes, (labels + (labels == 0)).view(np.uint32).astype(np.uint64))
         for at, (known, _) in enumerate(self._samples):
             own = hashes[((labels != 0) == at) & (len(known) < _SAMPLED or hashes <= known[-1])]
             if len(own):
-                self._count(at, np.stack([own, np.ones_like(own)]))
+                self._add_hash_counts(at, np.stack([own, np.ones_like(own)]))
 
     def merge(self, other: Self) -> None:
         for at, sample in enumerate(other._samples):
-            self._count(at, sample)
+            self._add_hash_counts(at, sample)
 
-    def _count(self, at: int, more: U64) -> None:
+    def _add_hash_counts(self, at: int, more: U64) -> None:
         hashes, counts = np.hstack([self._samples[at], more])
         order = hashes.argsort(kind="stable")  # fast, because most hashes are sorted already
         hashes = hashes[order]
@@ -58,7 +58,7 @@ class Repeats:
         sums = np.add.reduceat(counts[order], starts)
         self._samples[at] = np.stack([hashes[starts[:_SAMPLED]], sums[:_SAMPLED]])
 
-    def has_copies(self, *, of_all_rows: bool = False) -> bool:
+    def has_duplicates(self, *, of_all_rows: bool = False) -> bool:
         """Return whether the rows of the rarer class repeat more regularly than independent events do.
 
         of_all_rows: Report only copies of the whole data, whose counts have a common divisor.

@@ -31,7 +31,7 @@ class RetrievalSample(NamedTuple):
     weight: float  # how many events each sampled event stands for
     items: U64  # the items of all the batch's events, for the denominator of coverage
 
-    def among(self, kept: I64) -> RetrievalSample:
+    def subset(self, kept: I64) -> RetrievalSample:
         """Return the sample of a batch that has only the examples with the ascending indices `kept`."""
         is_kept = np.isin(self.rows, kept)
         return self._replace(
@@ -119,7 +119,7 @@ class RetrievalMetrics:
     """Mergeable top-k metrics, in total and for the latest `keep` event-time windows. Not thread-safe."""
 
     def __init__(self, k: int, window_us: int | None, keep: int) -> None:
-        self.k, self._window_us, self._keep = k, window_us, keep
+        self.k, self._window_us, self._max_windows = k, window_us, keep
         self._gains = 1 / np.log2(np.arange(k) + 2)
         self._total: F64 = np.zeros(_WIDTH)
         self._windows: dict[int, F64] = {}
@@ -135,18 +135,18 @@ class RetrievalMetrics:
         own, popular = (
             (top == sample.wanted[:, None]) @ self._gains for top in (sample.top, sample.popular)
         )
-        self._total += _sums_of(own, popular, sample.weight)
+        self._total += _batch_sums(own, popular, sample.weight)
         if self._window_us is None:
             return
         numbers = event_ts_us[sample.rows] // self._window_us
         for number in set(numbers.tolist()):
             rows = numbers == number
-            self._add(number, _sums_of(own[rows], popular[rows], sample.weight))
-        self._forget()
+            self._add_to_window(number, _batch_sums(own[rows], popular[rows], sample.weight))
+        self._drop_old_windows()
 
     def total(self) -> RetrievalSummary:
         """Return the metrics of all requests."""
-        found = self._summary([self._total])
+        found = self._build_summary([self._total])
         if not found.requests:
             return found
         items, top, popular = self._distinct.values()
@@ -165,7 +165,7 @@ class RetrievalMetrics:
         while first and requests < _LEAST_RECENT:
             first -= 1
             requests += self._windows[numbers[first]][0]
-        return self._summary(self._windows[number] for number in numbers[first:])
+        return self._build_summary(self._windows[number] for number in numbers[first:])
 
     def latest_half(self) -> RetrievalSummary | None:
         """Return the metrics of the latest kept windows with up to half of the events, or None if that is all."""
@@ -175,7 +175,7 @@ class RetrievalMetrics:
                 break
             found.append(self._windows[number])
             events += _Sums(*found[-1]).events
-        latest = self._summary(found)
+        latest = self._build_summary(found)
         return latest if 0 < latest.requests < total.requests else None
 
     def windows(self, least: float = 1) -> list[RetrievalWindow]:
@@ -195,7 +195,7 @@ class RetrievalMetrics:
             RetrievalWindow(
                 group[0] * length_us,
                 (group[-1] + 1) * length_us,
-                self._summary(self._windows[number] for number in group),
+                self._build_summary(self._windows[number] for number in group),
             )
             for group in groups
         ]
@@ -204,8 +204,8 @@ class RetrievalMetrics:
         """Add the metrics of other events, which have the same settings."""
         self._total += other._total
         for number, sums in other._windows.items():
-            self._add(number, sums)
-        self._forget()
+            self._add_to_window(number, sums)
+        self._drop_old_windows()
         for name, count in other._distinct.items():
             self._distinct[name] = self._distinct[name].union(count)
 
@@ -226,17 +226,17 @@ class RetrievalMetrics:
             numbers = np.frombuffer(state["numbers"], "<i8").tolist()
             sums = np.frombuffer(state["windows"], "<f8").reshape(-1, _WIDTH)
             self._windows = dict(zip(numbers, sums, strict=True))
-            self._forget()
+            self._drop_old_windows()
 
-    def _add(self, number: int, sums: F64) -> None:
+    def _add_to_window(self, number: int, sums: F64) -> None:
         self._windows[number] = self._windows.get(number, 0.0) + sums
 
-    def _forget(self) -> None:
-        if len(self._windows) > self._keep:
-            for number in sorted(self._windows)[: -self._keep]:
+    def _drop_old_windows(self) -> None:
+        if len(self._windows) > self._max_windows:
+            for number in sorted(self._windows)[: -self._max_windows]:
                 del self._windows[number]
 
-    def _summary(self, parts: Iterable[F64]) -> RetrievalSummary:
+    def _build_summary(self, parts: Iterable[F64]) -> RetrievalSummary:
         sums = _Sums(*sum(parts, np.zeros(_WIDTH)).tolist())
         if not sums.events > 0:
             return RetrievalSummary(self.k)
@@ -263,7 +263,7 @@ class RetrievalMetrics:
         )
 
 
-def _sums_of(own: F64, popular: F64, weight: float) -> F64:
+def _batch_sums(own: F64, popular: F64, weight: float) -> F64:
     """Return the _Sums of one batch, given each request's discounted gain for the model and the baseline."""
     events = weight * len(own)
     hits, popular_hits = weight * np.count_nonzero(own), weight * np.count_nonzero(popular)

@@ -43,7 +43,7 @@ class RunningRate:
         weight = weight or 1
         return MeanLosses(int(n), own / weight, loss / weight, 1.96 * spread / weight)
 
-    def explained(self) -> float:
+    def explained_variance(self) -> float:
         """Return the share of the labels' variance that their order explains."""
         _, weight, squares, *_, error, variance = self._sums.tolist()
         return 1 - error / variance if variance and weight**2 >= _LEAST_EXAMPLES * squares else 0.0

@@ -34,7 +34,7 @@ _SIZES = (1, 2, 4, 8)
 _NONE: I64 = np.empty(0, np.int64)
 
 
-def logits_of(probabilities: F32) -> F64:
+def clipped_logits(probabilities: F32) -> F64:
     """Return log(p / (1 - p)) as float64[n], clipped to LOGIT_LIMIT, or NaN if p is not in [0, 1]."""
     p = probabilities.astype(np.float64)
     with np.errstate(invalid="ignore"):
@@ -77,7 +77,7 @@ class SettledSums(NamedTuple):
             weights=(self.weight / WEIGHT_ONE, self.positive_weight / WEIGHT_ONE),
         )
 
-    def plus(self, other: SettledSums) -> SettledSums:
+    def merged_with(self, other: SettledSums) -> SettledSums:
         """Return the combined sums of two groups of examples. The AUC is approximated by a weighted mean."""
         for sums, rest in ((self, other), (other, self)):
             if not rest.examples:
@@ -127,7 +127,7 @@ class ScoreSums:
         `rows` gives each example's group (default: 0). `weights` must be positive and from weight_units().
         """
         if weights is not None:
-            self.weigh()
+            self.enable_weights()
         elif self._weighted is not None:
             weights = np.full(len(logits), WEIGHT_ONE)
         add_scores(
@@ -145,19 +145,19 @@ class ScoreSums:
             self._histogram.reshape(-1),
             _NONE if self._weighted is None else self._weighted.reshape(-1),
         )
-        self._carry()
+        self._carry_integer_parts()
 
-    def _carry(self) -> None:
+    def _carry_integer_parts(self) -> None:
         """Move the integer parts of the fixed-point sums to separate counters, to prevent int64 overflow."""
         if max(self._losses.sum(dtype=float), self._predictions.sum(dtype=float)) < _CARRY_FROM:
             return
-        self.weigh()
-        assert self._weighted is not None  # noqa: S101  # set by weigh()
+        self.enable_weights()
+        assert self._weighted is not None  # noqa: S101  # set by enable_weights()
         for whole, sums in zip(self._weighted[:2], (self._losses, self._predictions), strict=True):
             whole += sums >> _SUM_BITS
             sums &= (1 << _SUM_BITS) - 1
 
-    def weigh(self) -> None:
+    def enable_weights(self) -> None:
         if self._weighted is None:
             self._weighted = np.zeros((3, len(self.examples)), np.int64)
             self._weighted[2] = self._histogram[:, 1].sum(axis=1)
@@ -169,9 +169,9 @@ class ScoreSums:
         return self._histogram
 
     def summary(self, row: int = 0) -> MetricSummary:
-        return self.settled(row).summary()
+        return self.to_totals(row).summary()
 
-    def settled(self, row: int = 0, *, auc: float | None = None) -> SettledSums:
+    def to_totals(self, row: int = 0, *, auc: float | None = None) -> SettledSums:
         """Return one group's sums and AUC. Pass `auc` if the exact value is known."""
         negatives, positives = self._histogram[row]
         error: float | None = 0.0
@@ -196,10 +196,10 @@ class ScoreSums:
                 "MetricsSpec"
             )
         if other._weighted is not None:
-            self.weigh()
+            self.enable_weights()
         elif self._weighted is not None:
             weighted = deepcopy(other)
-            weighted.weigh()
+            weighted.enable_weights()
             self.add_rows(weighted, rows, into)
             return
         if self._weighted is not None and other._weighted is not None:
@@ -213,7 +213,7 @@ class ScoreSums:
             self._histogram[into] += other._histogram[rows]  # ten times faster than add.at
         else:
             np.add.at(self._histogram, into, other._histogram[rows])
-        self._carry()
+        self._carry_integer_parts()
 
     def move_rows(self, rows: I64) -> None:
         """Move the sums of group rows[i] to group i, and zero all other groups. `rows` must be unique."""
@@ -228,22 +228,24 @@ class ScoreSums:
         rows = slice(0, n_rows)
         cells = self._histogram[rows].reshape(-1)
         filled = np.flatnonzero(cells)
-        weighted = {} if self._weighted is None else {"weighted": pack(self._weighted[:, rows])}
+        weighted = (
+            {} if self._weighted is None else {"weighted": pack_counts(self._weighted[:, rows])}
+        )
         return {
-            "examples": pack(self.examples[rows]),
-            "losses": pack(self._losses[rows]),
-            "predictions": pack(self._predictions[rows]),
-            "gaps": pack(np.diff(filled, prepend=0)),
-            "counts": pack(cells[filled]),
+            "examples": pack_counts(self.examples[rows]),
+            "losses": pack_counts(self._losses[rows]),
+            "predictions": pack_counts(self._predictions[rows]),
+            "gaps": pack_counts(np.diff(filled, prepend=0)),
+            "counts": pack_counts(cells[filled]),
             **weighted,
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore the sums from to_dict() output, zeroing any further groups. Raises MetricsError if invalid."""
         try:
-            sums = [unpack(state[name]) for name in ("examples", "losses", "predictions")]
-            filled = np.cumsum(unpack(state["gaps"]))
-            counts = unpack(state["counts"])
+            sums = [unpack_counts(state[name]) for name in ("examples", "losses", "predictions")]
+            filled = np.cumsum(unpack_counts(state["gaps"]))
+            counts = unpack_counts(state["counts"])
             n_rows = len(sums[0])
             if len({len(values) for values in sums}) > 1 or len(filled) != len(counts):
                 raise MetricsError("invalid metrics state: its arrays differ in length")
@@ -261,20 +263,20 @@ class ScoreSums:
             self._weighted = None
             if "weighted" in state:
                 self._weighted = np.zeros((3, len(self.examples)), np.int64)
-                self._weighted[:, :n_rows] = unpack(state["weighted"]).reshape(3, n_rows)
-            self._carry()
+                self._weighted[:, :n_rows] = unpack_counts(state["weighted"]).reshape(3, n_rows)
+            self._carry_integer_parts()
         except (KeyError, TypeError, ValueError) as error:
             raise MetricsError(f"invalid metrics state: {error!r}") from error
 
 
-def pack(counts: I64) -> bytes:
+def pack_counts(counts: I64) -> bytes:
     """Serialize non-negative counts as one byte for the integer width, followed by the integers."""
     largest = int(counts.max(initial=0))
     size = next(size for size in _SIZES if largest < 1 << 8 * size)
     return bytes([size]) + counts.astype(f"<u{size}").tobytes()
 
 
-def unpack(data: bytes) -> I64:
+def unpack_counts(data: bytes) -> I64:
     """Deserialize packed counts into a new int64 array. Raises ValueError for invalid data."""
     if not data or data[0] not in _SIZES:
         raise ValueError("invalid packed counts: the first byte is not a valid integer width")

@@ -52,7 +52,7 @@ class Traffic(NamedTuple):
         return int(self.sums[0, :EXPLORED].sum())
 
     @property
-    def ranked(self) -> int:
+    def ranked_requests(self) -> int:
         """The number of requests that did not get a random slate."""
         return self.requests - int(self.sums[0, RANDOM].sum())
 
@@ -66,13 +66,13 @@ class Traffic(NamedTuple):
 
     @property
     def top_item_share(self) -> float | None:
-        return float(self.firsts.max()) / self.ranked if len(self.firsts) else None
+        return float(self.firsts.max()) / self.ranked_requests if len(self.firsts) else None
 
     @property
     def effective_items(self) -> float | None:
         """The inverse Simpson index of the first position. Each missing item counts as ranked first once."""
-        squares = float(self.firsts @ self.firsts + self.ranked - self.firsts.sum())
-        return self.ranked**2 / squares if len(self.firsts) else None
+        squares = float(self.firsts @ self.firsts + self.ranked_requests - self.firsts.sum())
+        return self.ranked_requests**2 / squares if len(self.firsts) else None
 
     @property
     def lift(self) -> Lift | None:
@@ -92,7 +92,7 @@ class Traffic(NamedTuple):
         return Lift(ratio - 1, ratio / factor - 1, ratio * factor - 1)
 
 
-def combined(parts: Iterable[Traffic], most_items: int | None = None) -> Traffic:
+def combine_traffic(parts: Iterable[Traffic], most_items: int | None = None) -> Traffic:
     """Add up traffic, and keep the counts of the `most_items` most frequent items."""
     sums, items, firsts = zip(Traffic(), *parts, strict=True)
     distinct, codes = np.unique(np.concatenate(items), return_inverse=True)

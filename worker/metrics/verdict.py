@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from trilith.base import formatting
 from trilith.base.units import format_duration
 from trilith.worker.metrics.heads import metrics_by_label
-from trilith.worker.metrics.summary import together
+from trilith.worker.metrics.summary import combine_summaries
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -49,7 +49,7 @@ class Verdict:
     text: str
 
 
-def latest_half(windows: Sequence[WindowSummary]) -> MetricSummary | None:
+def recent_metrics(windows: Sequence[WindowSummary]) -> MetricSummary | None:
     """Return the combined metrics of the most recent time windows that cover half of the examples.
 
     Returns None if that needs all windows. Recent metrics matter because a new model predicts poorly at
@@ -60,44 +60,50 @@ def latest_half(windows: Sequence[WindowSummary]) -> MetricSummary | None:
     while first > 0 and (found < wanted or not found):
         first -= 1
         found += windows[first].metrics.examples
-    return together([window.metrics for window in windows[first:]]) if first > 0 else None
+    return combine_summaries([window.metrics for window in windows[first:]]) if first > 0 else None
 
 
-def judge(metrics: ProgressiveMetrics) -> Verdict:
+def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
     """Judge whether a model beats the constant and the running base rate by more than the sampling error."""
-    total, latest = metrics.totals(), latest_half(metrics.windows())
+    total, latest = metrics.totals(), recent_metrics(metrics.windows())
     if not total.examples:
         return Verdict(None, "No examples were trained on.")
-    if total.share_of_baseline is None:
+    if total.relative_loss is None:
         label = "positive" if total.positives else "negative"
         if total.errors is not None:
             label = f"{total.click_rate:g}"
         return Verdict(None, f"All examples are {label}, so the model cannot be evaluated.")
-    now = latest if latest is not None and latest.share_of_baseline is not None else total
-    is_good, was_good = (own < other for own, other in map(_losses, (now, total)))
+    now = latest if latest is not None and latest.relative_loss is not None else total
+    is_good, was_good = (own < other for own, other in map(_model_and_base_loss, (now, total)))
     baseline = "the base-rate baseline" if total.errors is None else "the mean baseline"
-    notes = _calibration(now, total)
+    notes = _calibration_warning(now, total)
     if (share := min(metrics.shrunk / total.examples, 1)) > _OFTEN_SHRUNK:
         notes += f" The model was losing to the base rate, so train.floor shrank {share:.0%} of its predictions."
     if is_good and not was_good:
         text = (
-            f"Worse than {baseline} in total ({_compared(total)}), better over the latest half "
-            f"({_compared(now)})."
+            f"Worse than {baseline} in total ({_loss_comparison(total)}), better over the latest half "
+            f"({_loss_comparison(now)})."
         )
         return Verdict(None, text + notes)
     if was_good and not is_good:
         text = (
-            f"WORSE THAN {baseline.upper()} over the latest half ({_compared(now)}), better in total "
-            f"({_compared(total)})."
+            f"WORSE THAN {baseline.upper()} over the latest half ({_loss_comparison(now)}), better in total "
+            f"({_loss_comparison(total)})."
         )
         return Verdict(False, text + notes)
     count, own, other, margin = metrics.running.losses()
     # Older checkpoints have no running base rate, and served predictions could not use the latest labels.
     is_known = count >= min(total.examples, _LEAST_COMPARED)
-    gain, compared = _losses(total)[1] - _losses(total)[0], _compared(total)
+    gain, compared = (
+        _model_and_base_loss(total)[1] - _model_and_base_loss(total)[0],
+        _loss_comparison(total),
+    )
     is_closer = other - own < gain if is_good else abs(other - own) <= margin < -gain
     if is_closer and is_known and not metrics.served:
-        gain, compared = other - own, f"{_compared(total, (own, other))} for a running average"
+        gain, compared = (
+            other - own,
+            f"{_loss_comparison(total, (own, other))} for a running average",
+        )
     of = "" if total.errors is None else " in squared error"
     compared += f" (gain{of} {gain:.3g} ± {margin:.2g})" if is_known else ""
     if is_known and (gain if is_good else -gain) <= margin:
@@ -110,11 +116,11 @@ def judge(metrics: ProgressiveMetrics) -> Verdict:
     return Verdict(False, text + notes)
 
 
-def unreliable(metrics: ProgressiveMetrics) -> str | None:
+def unreliable_reason(metrics: ProgressiveMetrics) -> str | None:
     """Return the cause and its fix if the metrics come from the order of the rows or from copies of rows."""
     if metrics.spec.loop is not None:
         return None  # a joiner emits positives and negatives in bursts
-    (_, own, other, margin), share = metrics.running.losses(), metrics.running.explained()
+    (_, own, other, margin), share = metrics.running.losses(), metrics.running.explained_variance()
     is_beaten = other - own > margin
     is_sorted = share > _SORTED and not (metrics.spec.of_numbers and is_beaten)
     if is_sorted or (share > _IN_BLOCKS and not is_beaten and not metrics.served):
@@ -122,12 +128,16 @@ def unreliable(metrics: ProgressiveMetrics) -> str | None:
             "the order of the rows predicts their labels without any feature; if the rows are "
             "sorted or grouped by label, shuffle them"
         )
-    return _COPIES if metrics.repeats.has_copies(of_all_rows=metrics.spec.expects_repeats) else None
+    return (
+        _COPIES
+        if metrics.repeats.has_duplicates(of_all_rows=metrics.spec.expects_repeats)
+        else None
+    )
 
 
-def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
+def judge_job(metrics: ProgressiveMetrics) -> Verdict:
     """Assess a job. A closed loop chooses its own examples, so good predictions alone do not make it good."""
-    model = _of_model(metrics)
+    model = _judge_model(metrics)
     if metrics.earnings is None or not metrics.earnings.periods():
         return model
     from trilith.worker.metrics.loop_diagnosis import judge_loop
@@ -143,23 +153,23 @@ def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
     return Verdict(good, f"{text} Predictions: {model.text}")
 
 
-def _of_model(metrics: ProgressiveMetrics) -> Verdict:
+def _judge_model(metrics: ProgressiveMetrics) -> Verdict:
     """Assess model quality. A good model must beat the base-rate baseline and each popularity baseline."""
-    if cause := unreliable(metrics):
+    if cause := unreliable_reason(metrics):
         return Verdict(False, f"THE METRICS ARE UNRELIABLE: {cause}.")
     if metrics.unchecked > _OFTEN_REPEATED * metrics.totals().examples:
-        first = _of_predictions(metrics)
+        first = _judge_predictions(metrics)
         text = f"The model may be overfitted: {OVERFITTED}. In the first pass: {first.text}"
         return Verdict(False if first.good is False else None, text)
     if metrics.retrieval is None:
-        return _of_predictions(metrics)
-    found = _of_recommendations(metrics.retrieval)
+        return _judge_predictions(metrics)
+    found = _judge_recommendations(metrics.retrieval)
     # A feed may have had only outside events.
     if not metrics.spec.has_labels or (
         metrics.retrieval.total().requests and not metrics.totals().examples
     ):
         return found
-    verdict = _of_predictions(metrics)
+    verdict = _judge_predictions(metrics)
     if metrics.retrieval.total().requests < _LEAST_REQUESTS:
         return verdict
     if found.good is False:
@@ -167,11 +177,11 @@ def _of_model(metrics: ProgressiveMetrics) -> Verdict:
     return Verdict(verdict.good and found.good, f"{verdict.text} {found.text}")
 
 
-def _of_recommendations(metrics: RetrievalMetrics) -> Verdict:
+def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
     """Judge whether recommendations beat recently popular items by more than the sampling error."""
     total, latest = metrics.total(), metrics.latest_half()
     if total.requests < _LEAST_REQUESTS:
-        sampled = formatting.count(total.requests, "sampled event")
+        sampled = formatting.format_count(total.requests, "sampled event")
         return Verdict(None, f"Too few events to evaluate the recommendations: {sampled}.")
     now = total if latest is None or latest.requests < _LEAST_REQUESTS else latest
     own, popular = now.hit_rate or 0.0, now.popular_hit_rate or 0.0
@@ -189,8 +199,12 @@ def _of_recommendations(metrics: RetrievalMetrics) -> Verdict:
     return Verdict(False, f"RECOMMENDS WORSE THAN RECENTLY POPULAR ITEMS: {compared}")
 
 
-def _of_predictions(metrics: ProgressiveMetrics) -> Verdict:
-    total, verdict, plain = metrics.totals(), judge(metrics), metrics.plain_order()
+def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:
+    total, verdict, plain = (
+        metrics.totals(),
+        judge_vs_base_rate(metrics),
+        metrics.popular_baseline(),
+    )
     ranking = metrics.ranking()
     if plain is None or ranking is None or ranking.gauc is None or plain.gauc is None:
         return verdict
@@ -241,25 +255,25 @@ def describe_served(metrics: ProgressiveMetrics) -> str | None:
     return f"{text}."
 
 
-def _losses(metrics: MetricSummary) -> tuple[float, float]:
+def _model_and_base_loss(metrics: MetricSummary) -> tuple[float, float]:
     """Return the mean log loss or squared error of the model, and that of a constant prediction."""
     if metrics.errors is None:
         return metrics.log_loss or 0.0, metrics.base_rate_log_loss or 0.0
-    return metrics.errors.mean_square, metrics.errors.of_baseline(metrics.click_rate or 0.0) ** 2
+    return metrics.errors.mean_square, metrics.errors.baseline_rmse(metrics.click_rate or 0.0) ** 2
 
 
-def _compared(metrics: MetricSummary, losses: tuple[float, float] | None = None) -> str:
-    own, other = losses or _losses(metrics)
+def _loss_comparison(metrics: MetricSummary, losses: tuple[float, float] | None = None) -> str:
+    own, other = losses or _model_and_base_loss(metrics)
     if metrics.errors is not None:
         return f"root mean squared error {own**0.5:.4g} against {other**0.5:.4g}"
     return f"log loss {own:.4f} against {other:.4f}"
 
 
-def _calibration(metrics: MetricSummary, total: MetricSummary) -> str:
+def _calibration_warning(metrics: MetricSummary, total: MetricSummary) -> str:
     """Return a sentence that warns of a miscalibrated model, or "" if the model is calibrated."""
     if metrics.errors is not None and metrics.click_rate is not None:
         mean, label = metrics.mean_prediction or 0.0, metrics.click_rate
-        if abs(mean - label) <= _CALIBRATED_WITHIN * metrics.errors.of_baseline(label):
+        if abs(mean - label) <= _CALIBRATED_WITHIN * metrics.errors.baseline_rmse(label):
             return ""
         return f" The mean prediction is {mean:.4g}, but the mean label is {label:.4g}."
     found = metrics.calibration
@@ -284,7 +298,7 @@ def label_metrics(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
     """Return each label's metrics and quality assessment, or an empty dict for a single-label model."""
     found = {}
     for name, own in metrics_by_label(metrics).items():
-        verdict = _of_model(metrics if unreliable(metrics) == _COPIES else own)
+        verdict = _judge_model(metrics if unreliable_reason(metrics) == _COPIES else own)
         found[name] = {
             "verdict": verdict.text,
             "verdict_good": verdict.good,
@@ -298,10 +312,14 @@ def label_row(found: Mapping[str, Any]) -> tuple[str, ...]:
     count = f"{found['examples']:,}"
     if "rmse" in found:
         names = ("mean_label", "mean_prediction", "rmse", "rmse_of_guessing")
-        return (count, *(formatting.amount(found[name]) for name in names), formatting.UNKNOWN)
+        return (
+            count,
+            *(formatting.format_amount(found[name]) for name in names),
+            formatting.UNKNOWN,
+        )
     names = ("click_rate", "mean_prediction", "log_loss", "base_rate_log_loss")
     return (
         count,
-        *(formatting.metric(found[name]) for name in names),
-        formatting.metric(found["auc"]),
+        *(formatting.format_metric(found[name]) for name in names),
+        formatting.format_metric(found["auc"]),
     )

@@ -33,9 +33,9 @@ class _Window:
 
     def add(self, logits: F64, labels: Bool, weights: I64 | None) -> None:
         self.sums.add(logits, labels, weights=weights)
-        self._keep(logits.astype(np.float32), labels, weights)
+        self._keep_raw_scores(logits.astype(np.float32), labels, weights)
 
-    def _keep(self, scores: F32, labels: Bool, weights: I64 | None) -> None:
+    def _keep_raw_scores(self, scores: F32, labels: Bool, weights: I64 | None) -> None:
         if self._scores is None:
             return
         if weights is not None or self._weights:
@@ -51,13 +51,13 @@ class _Window:
         self._scores = None
         self._labels, self._weights = [], []
 
-    def settled(self) -> SettledSums:
+    def to_totals(self) -> SettledSums:
         """Return the sums so far, with the exact AUC if the scores are still kept."""
         if not self._scores:
-            return self.sums.settled()
+            return self.sums.to_totals()
         weights = np.concatenate(self._weights) if self._weights else None
         auc = exact_auc(np.concatenate(self._scores), np.concatenate(self._labels), weights)
-        return self.sums.settled(auc=auc)
+        return self.sums.to_totals(auc=auc)
 
     def merge(self, other: _Window) -> None:
         self.sums.add_rows(other.sums, _FIRST, _FIRST)
@@ -65,7 +65,7 @@ class _Window:
             self._drop_scores()
         weights: Sequence[I64 | None] = other._weights or [None] * len(other._labels)
         for part in zip(other._scores or [], other._labels, weights, strict=True):
-            self._keep(*part)
+            self._keep_raw_scores(*part)
 
     def to_dict(self) -> dict[str, Any]:
         state: dict[str, Any] = {"sums": self.sums.to_dict()}
@@ -90,7 +90,7 @@ class _Window:
         if lengths != {int(self.sums.examples[0])}:
             raise MetricsError("invalid metrics state: a window lacks some of its scores")
         if len(scores):
-            self._keep(scores, labels, weights)
+            self._keep_raw_scores(scores, labels, weights)
 
 
 class EventTimeWindows:
@@ -134,40 +134,42 @@ class EventTimeWindows:
         clock = latest if self.event_ts_us is None else max(latest, self.event_ts_us)
         if first == latest // self.window_us >= (clock - self.lateness_us) // self.window_us:
             # The usual case: one open window gets all examples. It keeps the arrays, so it gets copies.
-            self._window(first).add(
+            self._get_or_create_window(first).add(
                 logits.copy(), labels.copy(), weights=None if weights is None else weights.copy()
             )
-            return self._advance(clock)
-        numbers, late = self.numbers_of(event_ts_us)
+            return self._advance_clock(clock)
+        numbers, late = self.assign_windows(event_ts_us)
         self.late += int(late.sum())
         for number in np.unique(numbers[~late]):
             chosen = (numbers == number) & ~late
             own = None if weights is None else weights[chosen]
-            self._window(int(number)).add(logits[chosen], labels[chosen], weights=own)
-        return self._advance(clock)
+            self._get_or_create_window(int(number)).add(logits[chosen], labels[chosen], weights=own)
+        return self._advance_clock(clock)
 
-    def numbers_of(self, event_ts_us: I64) -> tuple[I64, Bool]:
+    def assign_windows(self, event_ts_us: I64) -> tuple[I64, Bool]:
         """Return each new example's time window number, and a mask of the examples that arrived late."""
         clock = np.maximum.accumulate(event_ts_us)
         if self.event_ts_us is not None:
             clock = np.maximum(clock, self.event_ts_us)
         numbers = event_ts_us // self.window_us
-        return numbers, numbers < self._open_from(clock)
+        return numbers, numbers < self._first_open_window(clock)
 
     def summaries(self) -> list[WindowSummary]:
         """Return all kept windows in time order, including open ones."""
         closed = self._closed.sums()
-        return [self._summary(number, closed) for number in sorted({*self._windows, *closed})]
+        return [
+            self._summarize_window(number, closed) for number in sorted({*self._windows, *closed})
+        ]
 
     def latest(self) -> WindowSummary | None:
         """Return the latest closed window, or None. This is cheaper than summaries()."""
         closed = self._closed.sums(-1)
-        return self._summary(max(closed), closed) if closed else None
+        return self._summarize_window(max(closed), closed) if closed else None
 
     def latest_closed(self, count: int) -> list[WindowSummary]:
         """Return up to `count` of the latest closed windows, in time order."""
         closed = self._closed.sums(-count)
-        return [self._summary(number, closed) for number in sorted(closed)]
+        return [self._summarize_window(number, closed) for number in sorted(closed)]
 
     def merge(self, other: EventTimeWindows) -> None:
         """Merge in another object's time windows. A window that is closed in either is closed in the result.
@@ -179,17 +181,17 @@ class EventTimeWindows:
                 "cannot merge windows of different length or lateness; use the same settings"
             )
         self.late += other.late
-        self._close([number for number in self._windows if number in other._closed])
-        self._closed = self._closed.plus(other._closed)
+        self._close_windows([number for number in self._windows if number in other._closed])
+        self._closed = self._closed.merged_with(other._closed)
         behind = {}
         for number, window in other._windows.items():
             if number in self._closed:
-                behind[number] = window.settled()
+                behind[number] = window.to_totals()
             else:
-                self._window(number).merge(window)
+                self._get_or_create_window(number).merge(window)
         self._add_closed(behind)
         if other.event_ts_us is not None:
-            self._advance(max(other.event_ts_us, self.event_ts_us or other.event_ts_us))
+            self._advance_clock(max(other.event_ts_us, self.event_ts_us or other.event_ts_us))
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -205,47 +207,49 @@ class EventTimeWindows:
         self.event_ts_us = state["event_ts_us"]
         self._windows = {}
         for number, window in state["open"]:
-            self._window(number).load(window)
+            self._get_or_create_window(number).load(window)
         self._closed = ClosedWindows.load(state, of_numbers=self._of_numbers)
-        self._forget()
+        self._drop_old_windows()
 
-    def _window(self, number: int) -> Any:
+    def _get_or_create_window(self, number: int) -> Any:
         if number not in self._windows:
             self._windows[number] = (
                 NumberSums(1) if self._of_numbers else _Window(self._n_bins, self._exact_limit)
             )
         return self._windows[number]
 
-    def _open_from(self, clock: I64) -> I64:
+    def _first_open_window(self, clock: I64) -> I64:
         """Return the number of the first window that is still open at each of the given event times."""
         return (clock - self.lateness_us) // self.window_us
 
-    def _advance(self, event_ts_us: int) -> list[WindowSummary]:
+    def _advance_clock(self, event_ts_us: int) -> list[WindowSummary]:
         self.event_ts_us = event_ts_us
         upto = (event_ts_us - self.lateness_us) // self.window_us
         closing = sorted(number for number in self._windows if number < upto)
-        closed = self._close(closing)
-        self._forget()
-        return [self._summary(number, closed) for number in closing]
+        closed = self._close_windows(closing)
+        self._drop_old_windows()
+        return [self._summarize_window(number, closed) for number in closing]
 
-    def _close(self, numbers: Sequence[int]) -> dict[int, Any]:
-        closed = {number: self._windows.pop(number).settled() for number in numbers}
+    def _close_windows(self, numbers: Sequence[int]) -> dict[int, Any]:
+        closed = {number: self._windows.pop(number).to_totals() for number in numbers}
         self._add_closed(closed)
         return closed
 
     def _add_closed(self, sums: Mapping[int, Any]) -> None:
         if sums:
-            self._closed = self._closed.plus(ClosedWindows.of(sums, of_numbers=self._of_numbers))
+            self._closed = self._closed.merged_with(
+                ClosedWindows.from_windows(sums, of_numbers=self._of_numbers)
+            )
 
-    def _forget(self) -> None:
+    def _drop_old_windows(self) -> None:
         excess = len(self._windows) + len(self._closed) - self._keep
         if excess > 0:
             last = sorted([*self._windows, *self._closed.numbers[:excess].tolist()])[excess - 1]
             self._windows = {n: window for n, window in self._windows.items() if n > last}
-            self._closed = self._closed.after(last)
+            self._closed = self._closed.newer_than(last)
 
-    def _summary(self, number: int, closed: Mapping[int, Any]) -> WindowSummary:
+    def _summarize_window(self, number: int, closed: Mapping[int, Any]) -> WindowSummary:
         begin_us = number * self.window_us
         settled = closed.get(number)
-        metrics = (self._windows[number].settled() if settled is None else settled).summary()
+        metrics = (self._windows[number].to_totals() if settled is None else settled).summary()
         return WindowSummary(begin_us, begin_us + self.window_us, settled is not None, metrics)

@@ -20,7 +20,7 @@ class WorkerSkew(NamedTuple):
     batches_behind: int = 0
 
     @staticmethod
-    def of(shards: Sequence[ShardStatus]) -> WorkerSkew:
+    def from_shards(shards: Sequence[ShardStatus]) -> WorkerSkew:
         """Return the worst values among the shards."""
         return WorkerSkew(
             *(
@@ -29,13 +29,13 @@ class WorkerSkew(NamedTuple):
             )
         )
 
-    def shown(self) -> list[tuple[str, str]]:
+    def display_rows(self) -> list[tuple[str, str]]:
         """Return (label, value) pairs for display, or an empty list if all values are zero."""
         if not any(self):
             return []
         behind = [("batches without statistics", f"{self.batches_behind:,}")]
         return [
             ("gradient delay", f"{self.gradient_delay:.1f} batches"),
-            ("event-time spread", formatting.span(self.event_time_spread_s)),
+            ("event-time spread", formatting.format_elapsed(self.event_time_spread_s)),
             *(behind if self.batches_behind else []),
         ]

@@ -10,16 +10,16 @@ import numpy as np
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import close_stream
 from trilith.ps.kernels.counters import MOST_TICK, TICK_S
-from trilith.worker.stream.batching import examples_before
-from trilith.worker.stream.micro_batch import joined
-from trilith.worker.stream.slates import cuts_of
+from trilith.worker.stream.batching import cumulative_examples
+from trilith.worker.stream.micro_batch import concat_micro_batches
+from trilith.worker.stream.slates import slate_boundaries
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
     from trilith.base.arrays import F64, I64
     from trilith.ps.shard.alignment import Window
-    from trilith.worker.stream.batching import Sizes
+    from trilith.worker.stream.batching import OffsetSizes
     from trilith.worker.stream.micro_batch import MicroBatch
 
 # The time buckets (ticks) of a later pass over the stream come after all those of an earlier pass.
@@ -32,13 +32,13 @@ class Windows(Protocol):
     # The worker's share of the job's partitions.
     share: float
 
-    def window(self, ticks: Sequence[int], fits_until: int) -> Window | None: ...
+    def wait_for_window(self, ticks: Sequence[int], fits_until: int) -> Window | None: ...
 
-    def hand_over(self, records: int) -> None: ...
+    def record_handed_over(self, records: int) -> None: ...
 
     def drain(self) -> bool: ...
 
-    def idle(self) -> None: ...
+    def report_idle(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,11 +51,11 @@ class BatchingRules:
 
     times: Callable[[MicroBatch], I64]
     size_at: Callable[[int], int]
-    sizes: Sizes | None = None
+    sizes: OffsetSizes | None = None
     first_tick: int = 0
 
 
-def aligned(
+def align_to_windows(
     pieces: Iterator[MicroBatch | None], windows: Windows, cutting: BatchingRules
 ) -> Iterator[MicroBatch | None]:
     """Hold records back until all workers reach their event-time window. Yield None after each batch."""
@@ -64,20 +64,20 @@ def aligned(
         for piece in pieces:
             if piece is not None:
                 buffer.add(piece)
-            if not (yield from _released(buffer, windows, flush=piece is None)):
+            if not (yield from _release_batches(buffer, windows, flush=piece is None)):
                 return
             if piece is None:
-                windows.idle()
+                windows.report_idle()
     except SourceError:
-        yield from _released(buffer, windows, flush=True)
+        yield from _release_batches(buffer, windows, flush=True)
         raise
     finally:
         close_stream(pieces)
-    if (yield from _released(buffer, windows, flush=True)):
+    if (yield from _release_batches(buffer, windows, flush=True)):
         windows.drain()
 
 
-def _released(
+def _release_batches(
     buffer: _Buffer, windows: Windows, *, flush: bool
 ) -> Generator[MicroBatch | None, None, bool]:
     """Yield the buffer's full batches (all records if `flush`) as the worker is granted their time windows.
@@ -85,11 +85,11 @@ def _released(
     Returns False if the worker is stopping.
     """
     while buffer.has_batch or (flush and not buffer.is_empty):
-        window = windows.window(*buffer.outlook())
+        window = windows.wait_for_window(*buffer.upcoming_ticks())
         if window is None:
             return False
         piece = buffer.take(window)
-        windows.hand_over(piece.end - piece.begin)
+        windows.record_handed_over(piece.end - piece.begin)
         yield piece
         yield None
     return True
@@ -107,9 +107,9 @@ class _Buffer:
         self._held: MicroBatch | None = None
         self._ticks: I64 = np.empty(0, np.int64)
         # For each record and for the end: the number of earlier examples, and its slate's first record.
-        self._before: I64 | F64 = np.zeros(1, np.int64)
+        self._examples_before: I64 | F64 = np.zeros(1, np.int64)
         self._slate_begins: I64 = np.zeros(1, np.int64)
-        self._latest = cutting.first_tick
+        self._latest_tick = cutting.first_tick
 
     @property
     def is_empty(self) -> bool:
@@ -118,30 +118,32 @@ class _Buffer:
     @property
     def has_batch(self) -> bool:
         """Whether there are more records than fit into one batch."""
-        return self._fitting(self._size()) < len(self._ticks)
+        return self._records_that_fit(self._current_batch_size()) < len(self._ticks)
 
     def add(self, piece: MicroBatch) -> None:
         cutting = self._cutting
-        held = self._held = piece if self._held is None else joined([self._held, piece])
+        held = self._held = (
+            piece if self._held is None else concat_micro_batches([self._held, piece])
+        )
         rows, count = held.places - held.begin, held.end - held.begin
-        ticks = np.full(count, self._latest)
+        ticks = np.full(count, self._latest_tick)
         own = np.clip(cutting.times(held) // (TICK_S * 1_000_000) + 1, 0, MOST_TICK)
-        ticks[rows] = np.maximum(own + cutting.first_tick, self._latest)
+        ticks[rows] = np.maximum(own + cutting.first_tick, self._latest_tick)
         ticks = np.maximum.accumulate(ticks)
         if len(rows):
             ticks[: rows[0]] = ticks[rows[0]]
-        self._before = examples_before(held, cutting.sizes)
+        self._examples_before = cumulative_examples(held, cutting.sizes)
         self._slate_begins = np.arange(count + 1)
         if held.slates is not None:
-            edges = cuts_of(held) - held.begin
+            edges = slate_boundaries(held) - held.begin
             ticks = np.repeat(ticks[edges[1:] - 1], np.diff(edges))
             self._slate_begins[:-1] = np.repeat(edges[:-1], np.diff(edges))
         self._ticks = ticks
 
-    def outlook(self) -> tuple[list[int], int]:
+    def upcoming_ticks(self) -> tuple[list[int], int]:
         """Return the time buckets of the 1st, 2nd, 4th, ... buffered example, and the last to fit a batch."""
-        fitting = self._fitting(self._size())
-        before = self._before[: fitting + 1] - self._before[0]
+        fitting = self._records_that_fit(self._current_batch_size())
+        before = self._examples_before[: fitting + 1] - self._examples_before[0]
         marks = (1 << np.arange(max(int(before[-1]), 1).bit_length())) - 1
         ticks = self._ticks[np.searchsorted(before, marks, "right") - 1]
         fits_until = self._ticks[fitting] - 1 if fitting < len(self._ticks) else self._ticks[-1]
@@ -151,22 +153,27 @@ class _Buffer:
         """Remove and return up to one batch of the records that fall within a time window."""
         assert self._held is not None  # noqa: S101  # the caller has checked
         count = int(np.searchsorted(self._ticks, window.end, "right"))
-        full = self._fitting(self._size())
+        full = self._records_that_fit(self._current_batch_size())
         if window.batch_size is not None:
-            count = min(count, self._fitting(window.batch_size))
+            count = min(count, self._records_that_fit(window.batch_size))
         count = int(self._slate_begins[min(count, full)] - self._slate_begins[0])
         # No limit splits a slate.
         count = count or int(np.searchsorted(self._slate_begins, self._slate_begins[0], "right"))
         piece, self._held = self._held.split_at(self._held.begin + count)
-        self._latest = int(self._ticks[count - 1])
-        self._ticks, self._before = self._ticks[count:], self._before[count:]
+        self._latest_tick = int(self._ticks[count - 1])
+        self._ticks, self._examples_before = self._ticks[count:], self._examples_before[count:]
         self._slate_begins = self._slate_begins[count:]
         return piece
 
-    def _size(self) -> int:
+    def _current_batch_size(self) -> int:
         return self._cutting.size_at(0 if self._held is None else self._held.begin)
 
-    def _fitting(self, examples: int) -> int:
+    def _records_that_fit(self, examples: int) -> int:
         """Return how many of the next records fit within a limit of `examples` examples, but at least one."""
-        count = int(np.searchsorted(self._before, self._before[0] + examples, "right")) - 1
+        count = (
+            int(
+                np.searchsorted(self._examples_before, self._examples_before[0] + examples, "right")
+            )
+            - 1
+        )
         return max(count, 1)

@@ -10,8 +10,8 @@ import numpy as np
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import close_stream
-from trilith.worker.stream.micro_batch import joined
-from trilith.worker.stream.slates import cuts_of
+from trilith.worker.stream.micro_batch import concat_micro_batches
+from trilith.worker.stream.slates import slate_boundaries
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _RECORDS_AT_ONCE = 8_192
 
 
-class Sizes(NamedTuple):
+class OffsetSizes(NamedTuple):
     """How much of a batch each offset of a stream takes, if that is not always one example.
 
     of_records: Returns the number of examples that each record becomes, at least 1, as int64[n].
@@ -38,7 +38,7 @@ class Sizes(NamedTuple):
     of_skipped: float = 1.0
 
 
-class Growth(NamedTuple):
+class BatchSizeGrowth(NamedTuple):
     """A batch size that doubles after 2 ** `after` records, and again whenever their number has doubled."""
 
     after: int
@@ -54,12 +54,12 @@ def batches_at_once(batch_size: int) -> int:
     return max(1, _RECORDS_AT_ONCE // batch_size)
 
 
-def batches(
+def iter_batches(
     pieces: Iterator[MicroBatch | None],
     begin: int,
     size_at: Callable[[int], int],
     stop: int | None = None,
-    sizes: Sizes | None = None,
+    sizes: OffsetSizes | None = None,
     at_once: int = 1,
 ) -> Iterator[MicroBatch]:
     """Yield a stream's records from offset `begin` to `stop` (exclusive) in batches, without gaps.
@@ -85,10 +85,10 @@ def batches(
         for piece in pieces:
             if piece is None:
                 if parts:
-                    yield joined(parts)
+                    yield concat_micro_batches(parts)
                     parts = []
                 continue
-            before = examples_before(piece, sizes)
+            before = cumulative_examples(piece, sizes)
             first, rest = piece.begin, piece
             at, last = 0, piece.end - first if stop is None else min(piece.end, stop) - first
             while at < last:
@@ -110,25 +110,25 @@ def batches(
                     parts.append(head)
                 at = upto
                 if room <= 0 or at < last or first + at == stop:
-                    yield joined(parts)
+                    yield concat_micro_batches(parts)
                     parts = []
             if first + at == stop:
                 return
     except SourceError:
         if parts:
-            yield joined(parts)
+            yield concat_micro_batches(parts)
         raise
     finally:
         close_stream(pieces)
     if parts:
-        yield joined(parts)
+        yield concat_micro_batches(parts)
 
 
-def batches_of_slates(
+def iter_slate_batches(
     pieces: Iterator[MicroBatch | None],
     size_at: Callable[[int], int],
     stop: int | None,
-    sizes: Sizes | None = None,
+    sizes: OffsetSizes | None = None,
     cut_at: Callable[[MicroBatch, int], int] | None = None,
 ) -> Iterator[MicroBatch]:
     """Yield batches of as many whole slates as fit, but at least one. Overlapping slates stay together.
@@ -145,11 +145,11 @@ def batches_of_slates(
     try:
         for piece in chain(pieces, [None]):
             if piece is not None:
-                held = piece if held is None else joined([held, piece])
+                held = piece if held is None else concat_micro_batches([held, piece])
             if held is None:
                 continue
-            cuts = cuts_of(held)
-            before, at = examples_before(held, sizes)[cuts - held.begin], 0
+            cuts = slate_boundaries(held)
+            before, at = cumulative_examples(held, sizes)[cuts - held.begin], 0
             last = int(np.searchsorted(cuts, limit, "right")) - 1
             while at < len(cuts) - 1:
                 size = size_at(held.begin)
@@ -175,7 +175,7 @@ def batches_of_slates(
         close_stream(pieces)
 
 
-def examples_before(piece: MicroBatch, sizes: Sizes | None) -> I64 | F64:
+def cumulative_examples(piece: MicroBatch, sizes: OffsetSizes | None) -> I64 | F64:
     """Return the cumulative size at each offset, [n + 1]. Unparsed records count as one example."""
     count = piece.end - piece.begin
     if sizes is None:

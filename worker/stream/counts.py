@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.stream.events import close_stream
-from trilith.ingest.stream.hashing import uniform
-from trilith.model.assembly.assemble import concatenated, select
-from trilith.model.labeling.outliers import are_gross
+from trilith.ingest.stream.hashing import hash_uniform
+from trilith.model.assembly.assemble import concat_batches, select_rows
+from trilith.model.labeling.outliers import gross_outlier_mask
 from trilith.model.labeling.sample_weights import LARGEST_COUNT
 from trilith.ps.stream import Span
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
     from trilith.model.labeling.sample_weights import WeightSpec
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
     # The offsets of a block's rows, their weights in metrics and in training (float32[2, n]), and the rows
     # with the weights of their repeats. Then the row and the ascending offset of each repeat.
@@ -54,7 +54,7 @@ class Counting:
     """
 
     weight: WeightSpec
-    read: Callable[[Span], list[Prepared]] | None
+    read: Callable[[Span], list[PreparedBatch]] | None
     is_timed: bool
     is_stepwise: bool
     is_possible: bool
@@ -63,60 +63,64 @@ class Counting:
     _notes: set[str] = field(default_factory=set)
     _plain_rows: float = 0
 
-    def applied_to(self, stream: Iterable[Prepared]) -> Iterator[Prepared]:
-        """Yield the batches with their repeats (Prepared.replayed), split so that they keep about their size."""
+    def apply_to(self, stream: Iterable[PreparedBatch]) -> Iterator[PreparedBatch]:
+        """Yield the batches with their repeats (PreparedBatch.replayed), split so that they keep about their size."""
         try:
             for prepared in stream:
                 if self._plain_rows >= _DECISIVE:
                     yield prepared
                     continue
                 # The size depends only on the blocks, so a restart within a batch splits the rest as before.
-                known = [found for span in prepared.batch.spans for found in self._read(span)]
+                known = [found for span in prepared.batch.spans for found in self._schedules(span)]
                 sizes = [self.batch_size * len(s[0]) // (len(s[0]) + len(s[3])) for s in known if s]
                 if sizes and not (prepared.retimed or prepared.raw):
-                    yield from map(self._repeated, prepared.split_every(max(min(sizes), 1)))
+                    yield from map(self._add_repeats, prepared.split_every(max(min(sizes), 1)))
                 else:
-                    yield self._repeated(prepared)
+                    yield self._add_repeats(prepared)
                 for span in prepared.batch.spans:
-                    for block in _blocks_of(span):
+                    for block in _covering_blocks(span):
                         if (found := self._blocks.get(block)) and found[0][-1] < span.end:
                             self._blocks[block] = None
         finally:
             close_stream(stream)
 
-    def _repeated(self, prepared: Prepared) -> Prepared:
+    def _add_repeats(self, prepared: PreparedBatch) -> PreparedBatch:
         batch, records, more = prepared.batch, prepared.records, []
-        origins, offsets = records.sources()[0], records.offsets_of(records.places - records.begin)
+        origins, offsets = records.sources()[0], records.offsets_at(records.places - records.begin)
         weights = np.array([batch.weights] * 2)
         for span in batch.spans:
             own = np.flatnonzero(origins == records.partitions.index(span.partition))
-            found = [] if self.read else [self._schedule(select(batch, own), offsets[own])]
-            for known, values, rows, order, at in filter(None, found or self._read(span)):
+            found = (
+                [] if self.read else [self._build_schedule(select_rows(batch, own), offsets[own])]
+            )
+            for known, values, rows, order, at in filter(None, found or self._schedules(span)):
                 part = slice(*known.searchsorted([span.begin, span.end]))
                 _, here, there = np.intersect1d(offsets[own], known[part], return_indices=True)
                 weights[:, own[here]] = values[:, part][:, there]
-                more.append(select(rows, order[slice(*at.searchsorted([span.begin, span.end]))]))
+                more.append(
+                    select_rows(rows, order[slice(*at.searchsorted([span.begin, span.end]))])
+                )
                 if batch.size:
                     more[-1].event_ts_us[:] = batch.event_ts_us.max()
         prepared = replace(prepared, notes={*prepared.notes, *self._notes})
         if not more:
             return prepared
-        both = concatenated([replace(batch, weights=weights[1]), *more])
-        if _are_binary(both):  # aggregated outcomes repeat regularly, but are no copies
+        both = concat_batches([replace(batch, weights=weights[1]), *more])
+        if _has_binary_labels(both):  # aggregated outcomes repeat regularly, but are no copies
             both = replace(both, hashes=None)
         return replace(prepared, batch=both, replayed=both.size - batch.size, counts=weights[0])
 
-    def _read(self, span: Span) -> Iterator[Schedule | None]:
-        for block in _blocks_of(span):
+    def _schedules(self, span: Span) -> Iterator[Schedule | None]:
+        for block in _covering_blocks(span):
             if block not in self._blocks and self.read and (parts := self.read(block)):
                 offsets = np.concatenate([part.records.places for part in parts])
-                batch = concatenated([part.batch for part in parts])
-                self._blocks[block] = self._schedule(batch, offsets)
+                batch = concat_batches([part.batch for part in parts])
+                self._blocks[block] = self._build_schedule(batch, offsets)
             yield self._blocks.setdefault(block, None)
 
-    def _schedule(self, batch: Batch, offsets: I64) -> Schedule | None:
+    def _build_schedule(self, batch: Batch, offsets: I64) -> Schedule | None:
         """Return the repeats of a block's rows, or None if their weights are not used as counts."""
-        counts, note = self.weight.counts_of(batch, is_block=self.read is not None)
+        counts, note = self.weight.example_counts(batch, is_block=self.read is not None)
         if counts is not None and not self.is_possible:
             counts, note = None, _IMPOSSIBLE
         elif counts is not None and self.is_stepwise and batch.size + offsets[0] < _FEWEST_STEPS:
@@ -129,19 +133,19 @@ class Counting:
         # In an unsplit batch, all rows train before the repeats, so they must have the right proportions.
         first = np.minimum(counts, 1) if self.read else counts / most
         repeats = np.minimum(np.ceil(counts - first), most).astype(int)
-        cells, _, complete = _groups(batch.hashes, offsets)
+        cells, _, complete = _group_rows_by_key(batch.hashes, offsets)
         totals = np.bincount(cells, counts)
         shares = 1 / np.maximum(totals / (_HEAVIEST * max(most, np.median(totals))), 1)[cells]
-        _, begins, ends = _groups(batch.event_ts_us * self.is_timed, offsets)
-        if has_tail := not _are_binary(batch):
+        _, begins, ends = _group_rows_by_key(batch.event_ts_us * self.is_timed, offsets)
+        if has_tail := not _has_binary_labels(batch):
             # A mean label would leak into the prediction of its own row, so its repeats follow that row.
             ends = np.minimum(ends + np.minimum(ends + 1 - begins, _TAIL), complete + 2 * _TAIL)
             begins = complete
             for labels in np.atleast_2d(np.asarray(batch.labels).T):  # outliers must stay rare
-                repeats[are_gross(np.where(counts > 0, labels, np.nan))] = 0
+                repeats[gross_outlier_mask(np.where(counts > 0, labels, np.nan))] = 0
         rows = np.arange(batch.size).repeat(repeats)
         steps = np.arange(len(rows)) - (repeats.cumsum() - repeats)[rows]
-        phases = (steps + uniform(offsets.view(np.uint64)[rows], steps)) / repeats[rows]
+        phases = (steps + hash_uniform(offsets.view(np.uint64)[rows], steps)) / repeats[rows]
         at = begins[rows] + (ends + 1 - begins)[rows] * phases
         order = at.argsort(kind="stable")
         if has_tail and self.is_stepwise:  # one step on the whole tail would overshoot
@@ -156,16 +160,16 @@ class Counting:
         return offsets, values, replace(batch, weights=weights), rows[order], last
 
 
-def _are_binary(batch: Batch) -> bool:
+def _has_binary_labels(batch: Batch) -> bool:
     return bool(np.isin(np.nan_to_num(np.asarray(batch.labels)), (0, 1)).all())
 
 
-def _blocks_of(span: Span) -> list[Span]:
+def _covering_blocks(span: Span) -> list[Span]:
     begins = range(span.begin // _BLOCK * _BLOCK, span.end, _BLOCK)
     return [Span(span.partition, begin, begin + _BLOCK) for begin in begins]
 
 
-def _groups(keys: U64 | I64, offsets: I64) -> tuple[I64, I64, I64]:
+def _group_rows_by_key(keys: U64 | I64, offsets: I64) -> tuple[I64, I64, I64]:
     """Number the groups of rows with equal keys. Return each row's group, and its first and last offset."""
     _, first, groups = np.unique(keys, return_index=True, return_inverse=True)
     last = np.zeros(len(first), np.int64)

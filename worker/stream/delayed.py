@@ -21,17 +21,17 @@ from trilith.ingest.joiner.delayed import (
     OLDEST,
     SHOWN_AT,
     WaitingRecords,
-    column_of,
-    with_columns,
+    delay_column,
+    with_delays,
 )
-from trilith.ingest.sources.passes import LABELS, name_in_pass, name_in_source, pass_of
+from trilith.ingest.sources.passes import LABELS, name_in_pass, pass_number, strip_pass_suffix
 from trilith.ingest.stream.event_times import BEFORE_ALL, TimedChunk
-from trilith.ingest.stream.events import EventChunk, lost_chunks, reject_rows, replaced
-from trilith.ingest.stream.hashing import mixed
+from trilith.ingest.stream.events import EventChunk, lost_chunks, reject_rows, replace_bad_times
+from trilith.ingest.stream.hashing import salted_hash
 from trilith.model.features.slates import is_in_slate
-from trilith.ps.stream import Span, oldest
+from trilith.ps.stream import Span, min_positions
 from trilith.worker.stream.reader import StreamReader
-from trilith.worker.stream.slates import cuts_of
+from trilith.worker.stream.slates import slate_boundaries
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -72,25 +72,32 @@ class Arrivals(NamedTuple):
     is_timed_by_label: bool
 
     @classmethod
-    def of(cls, raw: MicroBatch, delay: LabelDelay) -> Arrivals:
+    def from_batch(cls, raw: MicroBatch, delay: LabelDelay) -> Arrivals:
         (origins, offsets), columns = raw.sources(), raw.columns
-        head = raw.partitions, raw.spans, raw.places, origins, offsets, column_of(columns, OLDEST)
+        head = (
+            raw.partitions,
+            raw.spans,
+            raw.places,
+            origins,
+            offsets,
+            delay_column(columns, OLDEST),
+        )
         return cls(*head, is_labeled(columns), delay.known_at is not None)
 
     @property
-    def labels(self) -> int:
+    def label_count(self) -> int:
         """The number of offsets that the batch covers in the partitions of labels."""
         return sum(
-            span.end - span.begin for span in self.spans if pass_of(span.partition) == LABELS
+            span.end - span.begin for span in self.spans if pass_number(span.partition) == LABELS
         )
 
-    def rows_of(self, places: I64) -> I64:
+    def rows_at(self, places: I64) -> I64:
         return np.searchsorted(self.places, places)
 
 
 def is_labeled(columns: pa.RecordBatch) -> Bool:
     """Return a mask of the rows that are the labeled copies of their records."""
-    return column_of(columns, KNOWN) > NOT_YET
+    return delay_column(columns, KNOWN) > NOT_YET
 
 
 class DelayedReader(StreamReader):
@@ -114,9 +121,9 @@ class DelayedReader(StreamReader):
         super().__init__(source, event_time, slate_keys=keys, **options)
         self._delay, self._folder, self._keys_of = delay, folder, slate_keys
         # Alignment relies on one batch per window, and keeps windows short itself.
-        self._cut_at = _fresh_until if self._windows is None else None
+        self._cut_at = _batch_end_limit if self._windows is None else None
         self._ends: dict[str, list[int]] = {}
-        self._open = 0
+        self._open_count = 0
 
     def read(
         self,
@@ -128,9 +135,14 @@ class DelayedReader(StreamReader):
         only_uneven: bool = False,
     ) -> Iterator[MicroBatch]:
         """See StreamReader.read(). `place` and `stop` count shown records, and `partitions` omits labels."""
-        at, labels = oldest(states), {name_in_pass(name, LABELS): name for name in partitions}
+        at, labels = (
+            min_positions(states),
+            {name_in_pass(name, LABELS): name for name in partitions},
+        )
         for label, name in labels.items():
-            ends = [] if self._folder is None or not at.get(name) else self._folder.ends(name)
+            ends = (
+                [] if self._folder is None or not at.get(name) else self._folder.safe_offsets(name)
+            )
             ends = [end for end in ends if end <= at.get(name, 0) or label in at]
             # Without a record of this partition, its earlier records were trained on without waiting.
             has_labels = at.get(label, 0) not in (0, at.get(name, 0))
@@ -138,138 +150,144 @@ class DelayedReader(StreamReader):
             has_labels |= self._folder is None and not at.get(label)
             self._ends[name] = ends or [0 if has_labels else at.get(name, 0)]
             if self._folder is not None:
-                self._folder.set_ends(name, self._ends[name])
+                self._folder.set_safe_offsets(name, self._ends[name])
         first = {label: self._ends[name][0] for label, name in labels.items()}
         states = [{**state, **{n: state.get(n) or first[n] for n in first}} for state in states]
-        start = place + sum(offset for name, offset in at.items() if pass_of(name) == LABELS)
+        start = place + sum(offset for name, offset in at.items() if pass_number(name) == LABELS)
         # On a tie, a label comes before the records that are shown at that time.
         stream = super().read([*labels, *partitions], states, place=start, only_uneven=only_uneven)
-        return stream if stop is None or only_uneven else _until_shown(stream, stop - place)
+        return stream if stop is None or only_uneven else _limit_shown_records(stream, stop - place)
 
     def _keys_by_arrival(self, columns: pa.RecordBatch) -> U64:
         """Return slate keys that group the labels of a slate only if they arrive together."""
         assert self._keys_of is not None  # noqa: S101  # the constructor has checked
-        return mixed(self._keys_of(columns), column_of(columns, KNOWN).view(np.uint64))
+        return salted_hash(self._keys_of(columns), delay_column(columns, KNOWN).view(np.uint64))
 
-    def _ranks(
+    def _partition_ranks(
         self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
     ) -> dict[str, int] | None:
-        own = [{name: at for name, at in state.items() if not pass_of(name)} for state in states]
-        ranks = super()._ranks([*map(name_in_source, partitions)], own)
-        return ranks and {name: ranks[name_in_source(name)] for name in partitions}
+        own = [
+            {name: at for name, at in state.items() if not pass_number(name)} for state in states
+        ]
+        ranks = super()._partition_ranks([*map(strip_pass_suffix, partitions)], own)
+        return ranks and {name: ranks[strip_pass_suffix(name)] for name in partitions}
 
-    def _begin_of(self, partition: str) -> int:
-        return super()._begin_of(name_in_source(partition))
+    def _earliest_time_bound(self, partition: str) -> int:
+        return super()._earliest_time_bound(strip_pass_suffix(partition))
 
-    def _first_believed(self, partition: str) -> int:
-        return super()._first_believed(name_in_source(partition))
+    def _first_plausible(self, partition: str) -> int:
+        return super()._first_plausible(strip_pass_suffix(partition))
 
-    def _timed(self, partition: str, begin: int, *, limit: int | None) -> Iterator[TimedChunk]:
-        if pass_of(partition) != LABELS:
-            for timed, _, shown_us in self._checked(partition, begin, limit):
+    def _timed_chunks(
+        self, partition: str, begin: int, *, limit: int | None
+    ) -> Iterator[TimedChunk]:
+        if pass_number(partition) != LABELS:
+            for timed, _, shown_us in self._read_with_label_times(partition, begin, limit):
                 nothing = np.full(len(shown_us), NOT_YET)
                 values = nothing, shown_us, timed.chunk.offsets, nothing
-                chunk = replace(timed.chunk, columns=with_columns(timed.chunk.columns, *values))
+                chunk = replace(timed.chunk, columns=with_delays(timed.chunk.columns, *values))
                 yield replace(timed, chunk=chunk)
             return
         largest = BEFORE_ALL
-        for timed in self._labels(partition, begin):
+        for timed in self._read_label_partition(partition, begin):
             if timed.chunk.span.end > begin:
                 keys = np.maximum(timed.keys, largest)
                 largest = int(keys[-1])
-                yield replace(timed, keys=keys).within(begin, limit)
+                yield replace(timed, keys=keys).slice_offsets(begin, limit)
             if limit is not None and timed.chunk.span.end >= limit:
                 return
 
-    def _checked(
+    def _read_with_label_times(
         self, partition: str, begin: int, limit: int | None
     ) -> Iterator[tuple[TimedChunk, I64, I64]]:
         """Yield a source's chunks with each row's label and event time. Unusable label times are rejected."""
-        for timed in super()._timed(partition, begin, limit=limit):
+        for timed in super()._timed_chunks(partition, begin, limit=limit):
             chunk = timed.chunk
             clock = timed.keys[chunk.offsets - chunk.span.begin]
-            shown_us = replaced(timed.event_ts_us)
+            shown_us = replace_bad_times(timed.event_ts_us)
             shown_us = np.where(shown_us < 0, np.maximum(clock, 0), shown_us)
-            known_us, reasons = self._delay.arrivals(chunk.columns, shown_us)
+            known_us, reasons = self._delay.arrival_times(chunk.columns, shown_us)
             # A label follows its own record, even in an unordered log.
             known_us = np.maximum(known_us, np.maximum(clock, shown_us) + 1)
             if reasons:
                 good = np.ones(len(clock), np.bool_)
                 good[list(reasons)] = False
-                chunk = reject_rows(chunk, reasons, self._delay.values(chunk.columns, reasons))
+                chunk = reject_rows(
+                    chunk, reasons, self._delay.format_times(chunk.columns, reasons)
+                )
                 timed = TimedChunk(chunk, timed.event_ts_us[good], timed.keys)
                 known_us, shown_us = known_us[good], shown_us[good]
             yield timed, known_us, shown_us
 
-    def _labels(self, partition: str, begin: int) -> Iterator[TimedChunk]:
+    def _read_label_partition(self, partition: str, begin: int) -> Iterator[TimedChunk]:
         """Yield a partition of labels, from the last end of its source at or before `begin`.
 
         All labels arrive when the source ends. If it grows later, both partitions continue from that offset.
         """
-        name = name_in_source(partition)
+        name = strip_pass_suffix(partition)
         ends = self._ends[name]
         starts = [end for end in ends if end > begin]
         starts.insert(0, max((end for end in ends if end <= begin), default=0))
-        self._open += 1
+        self._open_count += 1
         try:
             for start, end in zip(starts, [*starts[1:], None], strict=True):
                 with closing(WaitingRecords()) as waiting:
-                    yield from self._between(partition, start, end, waiting)
+                    yield from self._read_labels_between(partition, start, end, waiting)
         except OSError as error:
             advice = "free some disk space, or set TMPDIR to another folder"
             raise SourceError(name, begin, f"cannot hold labels back: {error}; {advice}") from error
         finally:
-            self._open -= 1
+            self._open_count -= 1
 
-    def _between(
+    def _read_labels_between(
         self, partition: str, at: int, end: int | None, waiting: WaitingRecords
     ) -> Iterator[TimedChunk]:
         """Yield the labels of the source's records from the offset `at` to `end`, at those same offsets."""
-        name, reached, clock_us = name_in_source(partition), at, BEFORE_ALL
+        name, reached, clock_us = strip_pass_suffix(partition), at, BEFORE_ALL
 
-        def released(until_us: int, latest_us: int) -> Iterator[TimedChunk]:
+        def release_labels(until_us: int, latest_us: int) -> Iterator[TimedChunk]:
             nonlocal at
-            for rows in waiting.release(until_us, MEMORY_BYTES // self._open):
-                span, known_us = Span(partition, at, at + rows.num_rows), column_of(rows, KNOWN)
+            for rows in waiting.take_due(until_us, MEMORY_BYTES // self._open_count):
+                span, known_us = Span(partition, at, at + rows.num_rows), delay_column(rows, KNOWN)
                 chunk, at = EventChunk(span, np.arange(at, span.end), rows), span.end
                 yield TimedChunk(chunk, np.minimum(known_us, latest_us), known_us)
 
-        for timed, known_us, shown_us in self._checked(name, at, end):
+        for timed, known_us, shown_us in self._read_with_label_times(name, at, end):
             chunk = timed.chunk
-            waiting.add(chunk.columns, known_us, shown_us, chunk.offsets, self._ties(chunk))
+            waiting.add(chunk.columns, known_us, shown_us, chunk.offsets, self._tie_keys(chunk))
             reached, clock_us = chunk.span.end, int(timed.keys.max(initial=clock_us))
-            yield from released(clock_us, clock_us)
+            yield from release_labels(clock_us, clock_us)
         if reached == at:
             return
         if end is None and self._folder is not None:
-            self._folder.set_ends(name, [*self._ends[name], reached])
+            self._folder.set_safe_offsets(name, [*self._ends[name], reached])
         # Labels after the end of the log must not move the model's clock, which would expire its state.
         is_last = name == self._last_partition
-        yield from released(NONE_LEFT, max(clock_us, 0 if is_last else self._last_time_us))
+        yield from release_labels(NONE_LEFT, max(clock_us, 0 if is_last else self._last_time_us))
         for gap in lost_chunks(partition, at, reached, self._columns):
             yield TimedChunk(gap, gap.offsets, np.full(gap.skipped, clock_us))
 
-    def _ties(self, chunk: EventChunk) -> U64:
+    def _tie_keys(self, chunk: EventChunk) -> U64:
         """Return keys that shuffle a burst of labels, and keep each slate together."""
         ties = chunk.offsets.view(np.uint64)
         if self._keys_of is not None and len(ties):
             keys = self._keys_of(chunk.columns)
             ties = np.where(is_in_slate(keys), keys, ties)
-        return mixed(ties, 0)
+        return salted_hash(ties, 0)
 
     @cached_property
     def _last_partition(self) -> str:
-        return max(self._source.partitions(), key=self._begin_of)
+        return max(self._source.partitions(), key=self._earliest_time_bound)
 
     @cached_property
     def _last_time_us(self) -> int:
-        chunks = super()._timed(self._last_partition, 0, limit=None)
+        chunks = super()._timed_chunks(self._last_partition, 0, limit=None)
         return max((int(chunk.keys.max(initial=0)) for chunk in chunks), default=0)
 
 
-def _fresh_until(held: MicroBatch, size: int) -> int:
+def _batch_end_limit(held: MicroBatch, size: int) -> int:
     """Return the stream position before which a batch of up to `size` records must end. See _SLACK."""
-    known_us, shown_us = (column_of(held.columns, name)[:size] for name in (KNOWN, SHOWN_AT))
+    known_us, shown_us = (delay_column(held.columns, name)[:size] for name in (KNOWN, SHOWN_AT))
     labeled, places = known_us > NOT_YET, held.places[:size]
     limits = np.where(labeled, known_us + (known_us - shown_us) // _SLACK, NONE_LEFT)
     is_stale = ~labeled & (shown_us > np.minimum.accumulate(limits))
@@ -278,16 +296,16 @@ def _fresh_until(held: MicroBatch, size: int) -> int:
     return max(int(places[is_stale.argmax()]), held.begin + _LEAST_RECORDS)
 
 
-def _until_shown(stream: Iterator[MicroBatch], records: int) -> Iterator[MicroBatch]:
+def _limit_shown_records(stream: Iterator[MicroBatch], records: int) -> Iterator[MicroBatch]:
     """Yield batches until `records` records were shown, without splitting a slate."""
     for batch in stream if records > 0 else ():
-        kinds = np.array([pass_of(name) != LABELS for name in batch.partitions])
+        kinds = np.array([pass_number(name) != LABELS for name in batch.partitions])
         origins = (
             np.zeros(batch.end - batch.begin, np.int32) if batch.origins is None else batch.origins
         )
         before = np.append(0, np.cumsum(kinds[origins]))
         if before[-1] > records:
-            cuts = cuts_of(batch)
+            cuts = slate_boundaries(batch)
             if (cut := int(cuts[before[cuts - batch.begin] <= records][-1])) > batch.begin:
                 yield batch.split_at(cut)[0]
             return

@@ -11,12 +11,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from trilith.model.features import FeatureSpec
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 logger = logging.getLogger(__name__)
 
 
-def watched(stream: Iterable[Prepared], features: FeatureSpec) -> Iterator[Prepared]:
+def check_determinism(
+    stream: Iterable[PreparedBatch], features: FeatureSpec
+) -> Iterator[PreparedBatch]:
     """Yield the batches unchanged, and occasionally check that user-defined functions are deterministic."""
     reported: set[str] = set()
     for number, prepared in enumerate(stream, start=1):

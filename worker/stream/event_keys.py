@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.ingest.stream.hashing import mixed
+from trilith.ingest.stream.hashing import salted_hash
 from trilith.model.columns.missing import USUAL_MISSING
-from trilith.model.columns.values import identifiers
+from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids, is_anonymous
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.messages import StateUpdate
-from trilith.ps.state.tables import state_table
+from trilith.ps.state.tables import state_spec
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.arrays import F32, I64, U32, U64, Bool
-    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.columns.missing import MissingStrings
     from trilith.model.features.enricher import Pull
     from trilith.ps.table.spec import TableSpec
     from trilith.worker.stream.micro_batch import MicroBatch
@@ -52,13 +52,13 @@ class EventKeys:
 
     def between(self, begin: int, end: int) -> EventKeys:
         """Return a view of the keys of the records at stream positions [begin, end)."""
-        return self.chosen(slice(*np.searchsorted(self.places, (begin, end)).tolist()))
+        return self.subset(slice(*np.searchsorted(self.places, (begin, end)).tolist()))
 
-    def chosen(self, part: slice | I64) -> EventKeys:
+    def subset(self, part: slice | I64) -> EventKeys:
         own = self.places[part], self.fids[part], self.rows[part]
         return EventKeys(*own, self.within_s, self.are_distinct)
 
-    def duplicates(self, pull: Pull) -> Bool | None:
+    def duplicate_mask(self, pull: Pull) -> Bool | None:
         """Return a mask of the duplicate events, or None if there are none.
 
         A record that is reread at the same stream offset, such as after a restart, is not a duplicate.
@@ -67,8 +67,8 @@ class EventKeys:
         # Compared as bytes, because NumPy would release the GIL and wait to get it back.
         if self.are_distinct and stored.tobytes() == bytes(stored.nbytes):
             return None
-        marks, times_s = self.rows[:, 0], _times_of(self.rows)
-        is_near = np.abs(times_s - _times_of(stored)) <= self.within_s
+        marks, times_s = self.rows[:, 0], _decode_times_s(self.rows)
+        is_near = np.abs(times_s - _decode_times_s(stored)) <= self.within_s
         found: Bool = (stored[:, 0] != 0) & (stored[:, 0] != marks) & is_near
         if not self.are_distinct:
             latest: dict[int, tuple[float, int]] = {}
@@ -81,11 +81,11 @@ class EventKeys:
                     latest[fid] = mark, time_s
         return found if found.any() else None
 
-    def updates(self) -> dict[str, StateUpdate]:
+    def state_updates(self) -> dict[str, StateUpdate]:
         """Return the state update that marks these events as seen. For a repeated key, the last event wins."""
         keys = self
         if not self.are_distinct:
-            keys = self.chosen(
+            keys = self.subset(
                 len(self.fids) - 1 - np.unique(self.fids[::-1], return_index=True)[1]
             )
         return {_TABLE: StateUpdate(keys.fids, keys.rows)} if len(keys.fids) else {}
@@ -103,41 +103,41 @@ class UniqueEvents:
     column: str
     within_s: float | None
     each: int = 1
-    missing: MissingTexts = USUAL_MISSING
+    missing: MissingStrings = USUAL_MISSING
     name_in_source: Callable[[str], str] = str
 
     def table_spec(self) -> TableSpec:
         """Return the specification of the state table of seen events, which is not sent to replicas."""
         ttl_s = None if self.within_s is None else math.ceil(self.within_s)
-        return replace(state_table(_TABLE, _WIDTH, Overwrite(), {0: ttl_s}), is_served=False)
+        return replace(state_spec(_TABLE, _WIDTH, Overwrite(), {0: ttl_s}), is_served=False)
 
     def keys(self, raw: MicroBatch, places: I64, event_ts_us: I64) -> EventKeys:
         """Return the deduplication keys of the records in `raw` at the ascending stream positions `places`."""
         own, first = np.unique(places, return_index=True)
         rows = np.searchsorted(raw.places, own)
-        column, _ = identifiers(raw.columns.column(self.column))
+        column, _ = to_identifiers(raw.columns.column(self.column))
         fids = column_fids(_NO_SLOT, column, self.missing)[rows]
         stored = np.empty((len(own), _WIDTH), np.float32)
-        stored[:, 0] = self._marks(raw, own)
+        stored[:, 0] = self._position_hashes(raw, own)
         stored[:, 1], stored[:, 2] = np.divmod(event_ts_us[first] // _US, 1 << 16)
         within_s = np.inf if self.within_s is None else self.within_s
         keys = EventKeys(own, fids, stored, within_s, len(np.unique(fids)) == len(fids))
         present = ~is_anonymous(fids)
-        return keys if present.all() else keys.chosen(np.flatnonzero(present))
+        return keys if present.all() else keys.subset(np.flatnonzero(present))
 
-    def _marks(self, raw: MicroBatch, places: I64) -> U32:
+    def _position_hashes(self, raw: MicroBatch, places: I64) -> U32:
         """Return a nonzero 24-bit hash of each event's partition and offset, the same in every data pass."""
         at = places - raw.begin
         names = map(self.name_in_source, raw.partitions)
         salts = np.array([xxh3_64_intdigest(name.encode()) for name in names], np.uint64)
         numbers = 0 if raw.origins is None else raw.origins[at]
-        events = (raw.offsets_of(at) // self.each).view(np.uint64)
-        hashes = mixed(np.broadcast_to(salts[numbers], len(at)), events)
+        events = (raw.offsets_at(at) // self.each).view(np.uint64)
+        hashes = salted_hash(np.broadcast_to(salts[numbers], len(at)), events)
         marks: U32 = np.maximum(hashes >> np.uint64(64 - _MARK_BITS), 1).astype(np.uint32)
         return marks
 
 
-def _times_of(rows: F32) -> I64:
+def _decode_times_s(rows: F32) -> I64:
     halves = rows[:, 1:].astype(np.int64)
     times_s: I64 = (halves[:, 0] << 16) + halves[:, 1]
     return times_s

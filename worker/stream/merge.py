@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import concatenated
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import BrokenPartitionsError, SourceError
 from trilith.ingest.stream.events import close_stream
 from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch
@@ -38,7 +38,7 @@ _WAITING_RECORDS = 1 << 18
 
 
 @dataclass(frozen=True, slots=True)
-class Feed:
+class MergeInput:
     """One input partition of the event-time merge. `open` yields its chunks from offset `begin` or later.
 
     earliest: A lower bound on its event times. The partition is not opened until the merge reaches that time.
@@ -50,8 +50,8 @@ class Feed:
     open: Callable[[int], Iterator[TimedChunk]]
 
 
-def merged(
-    feeds: Sequence[Feed],
+def merge_by_event_time(
+    feeds: Sequence[MergeInput],
     place: int,
     *,
     most_open: int = MOST_OPEN,
@@ -72,17 +72,17 @@ def merged(
     if wait is not None:
         most_open = len(feeds)
     waiting = sorted(
-        (_Reading(rank, feed) for rank, feed in enumerate(feeds)),
+        (_Buffer(rank, feed) for rank, feed in enumerate(feeds)),
         key=lambda reading: (reading.feed.earliest, reading.rank),
         reverse=True,
     )
-    active: list[_Reading] = []
+    active: list[_Buffer] = []
     failures: list[SourceError] = []
     try:
         while active or waiting or wait is not None:
             if waiting and not active:
                 active.append(waiting.pop())
-            active = _filled(active, most_open, waiting_records, failures)
+            active = _refill(active, most_open, waiting_records, failures)
             while wait is not None and failures:
                 failure = failures.pop()
                 logger.error("%s; continuing with the other partitions", failure)
@@ -98,14 +98,14 @@ def merged(
                     if not wait():
                         return
                 continue
-            limit = min((int(reading.keys[-1]), reading.rank) for reading in ready)
+            limit = min((int(reading.sort_keys[-1]), reading.rank) for reading in ready)
             if waiting and (waiting[-1].feed.earliest, waiting[-1].rank) < limit:
                 # Merge up to the next partition's earliest time, then open that partition.
                 limit = (waiting[-1].feed.earliest, waiting[-1].rank)
                 active.append(waiting.pop())
-            parts = [(reading, count) for reading in ready if (count := reading.count_to(limit))]
+            parts = [(reading, count) for reading in ready if (count := reading.count_up_to(limit))]
             if parts:
-                piece = _piece(parts, place)
+                piece = _merge_chunks(parts, place)
                 place = piece.end
                 yield piece
     finally:
@@ -115,9 +115,9 @@ def merged(
         raise failures[0] if len(failures) == 1 else BrokenPartitionsError(failures)
 
 
-def _filled(
-    active: Sequence[_Reading], most_open: int, waiting_records: int, failures: list[SourceError]
-) -> list[_Reading]:
+def _refill(
+    active: Sequence[_Buffer], most_open: int, waiting_records: int, failures: list[SourceError]
+) -> list[_Buffer]:
     """Refill the partitions' empty read buffers, and return the partitions that have not ended."""
     budget = max(1, waiting_records // max(1, len(active) - most_open))
     room = most_open - sum(reading.is_open for reading in active)
@@ -133,8 +133,8 @@ def _filled(
     return filled
 
 
-class _Reading:
-    def __init__(self, rank: int, feed: Feed) -> None:
+class _Buffer:
+    def __init__(self, rank: int, feed: MergeInput) -> None:
         self.rank = rank
         self.feed = feed
         self.position = feed.begin
@@ -149,7 +149,7 @@ class _Reading:
         return self._chunks is not None
 
     @property
-    def keys(self) -> I64:
+    def sort_keys(self) -> I64:
         """The event-time sort keys of the next buffered records. Not empty after a successful fill()."""
         if not self._waiting:
             return np.empty(0, np.int64)
@@ -162,11 +162,11 @@ class _Reading:
         budget: Buffer this many records and close the file. If None, read one chunk and keep the file open.
         """
         self.is_quiet = False
-        while len(self.keys) == 0:
+        while len(self.sort_keys) == 0:
             if len(self._waiting) > 1:
                 self._waiting.popleft()
                 continue
-            if self._waiting and self._waiting.pop().chunk.is_quiet:
+            if self._waiting and self._waiting.pop().chunk.is_idle_marker:
                 self.is_quiet = True
                 return True
             if self._chunks is None:
@@ -185,7 +185,7 @@ class _Reading:
         end = self.position + budget
         try:
             for chunk in chunks:
-                self._waiting.append(chunk.within(self.position, end).copied())
+                self._waiting.append(chunk.slice_offsets(self.position, end).copy())
                 if chunk.chunk.span.end >= end:
                     return
         except SourceError:
@@ -193,32 +193,32 @@ class _Reading:
                 raise
             # The error recurs once the earlier records have been taken.
 
-    def count_to(self, limit: tuple[int, int]) -> int:
+    def count_up_to(self, limit: tuple[int, int]) -> int:
         """Count the buffered records that sort at or before `limit`, an (event time, partition) pair."""
         key, rank = limit
-        return int(np.searchsorted(self.keys, key, "right" if self.rank <= rank else "left"))
+        return int(np.searchsorted(self.sort_keys, key, "right" if self.rank <= rank else "left"))
 
     def take(self, count: int) -> TimedChunk:
         """Remove and return the next `count` records, at least one."""
         begin, self.position = self.position, self.position + count
-        return self._waiting[0].within(begin, self.position)
+        return self._waiting[0].slice_offsets(begin, self.position)
 
     def close(self) -> None:
         close_stream(self._chunks)
         self._chunks = None
 
 
-def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
+def _merge_chunks(parts: Sequence[tuple[_Buffer, int]], place: int) -> MicroBatch:
     parts = sorted(parts, key=lambda part: part[0].rank)
     offsets = tuple(reading.position for reading, _ in parts)
     keys = (
-        np.concatenate([reading.keys[:count] for reading, count in parts])
+        np.concatenate([reading.sort_keys[:count] for reading, count in parts])
         if len(parts) > 1
         else None
     )
     taken = [reading.take(count) for reading, count in parts]
     if keys is None:
-        return _alone(taken[0], place)
+        return _single_partition_batch(taken[0], place)
     order = np.argsort(keys, kind="stable")
     places = np.empty(len(order), np.int64)
     places[order] = np.arange(place, place + len(order))
@@ -237,7 +237,7 @@ def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
         np.arange(len(taken), dtype=np.int32),
         [part.chunk.span.end - part.chunk.span.begin for part in taken],
     )
-    columns = concatenated([part.chunk.columns for part in taken])
+    columns = concat_batches([part.chunk.columns for part in taken])
     return MicroBatch(
         begin=place,
         end=place + len(order),
@@ -252,7 +252,7 @@ def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
     )
 
 
-def _alone(part: TimedChunk, place: int) -> MicroBatch:
+def _single_partition_batch(part: TimedChunk, place: int) -> MicroBatch:
     """Build a training batch from a chunk of a single partition, without copying the records."""
     chunk = part.chunk
     shift = place - chunk.span.begin

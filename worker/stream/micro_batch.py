@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.ingest.arrow import concatenated, where
-from trilith.ingest.joiner.delayed import OFFSET, column_of
+from trilith.ingest.arrow import concat_batches, filter_rows
+from trilith.ingest.joiner.delayed import OFFSET, delay_column
 from trilith.ingest.stream.events import RejectedRecord, row_text
 from trilith.ps.stream import Span
 
@@ -56,7 +56,7 @@ class MicroBatch:
     ranks: Mapping[str, int] | None = None
     items: I64 | None = None
 
-    def ranks_at(self, places: I64) -> I64 | None:
+    def partitions_at(self, places: I64) -> I64 | None:
         """Return the 1-based number of each record's partition, or None if one worker reads them all."""
         if self.ranks is None:
             return None
@@ -80,7 +80,7 @@ class MicroBatch:
         return tuple(
             Span(partition, begin, begin + count)
             for partition, begin, count in zip(
-                self.partitions, self.offsets, self._counts(self.end), strict=True
+                self.partitions, self.offsets, self._counts_before(self.end), strict=True
             )
             if count
         )
@@ -93,15 +93,15 @@ class MicroBatch:
     def source_of(self, place: int) -> tuple[str, int]:
         """Return the partition and offset of the record at a position in the merged stream."""
         number = 0 if self.origins is None else int(self.origins[place - self.begin])
-        return self.partitions[number], self.offsets[number] + self._counts(place)[number]
+        return self.partitions[number], self.offsets[number] + self._counts_before(place)[number]
 
     def sources(self) -> tuple[I32, I64]:
         """Return each row's source partition, as an index into `partitions`, and its offset in that partition."""
         at = self.places - self.begin
         numbers = np.zeros(len(at), np.int32) if self.origins is None else self.origins[at]
         if OFFSET in self.columns.schema.names:
-            return numbers, column_of(self.columns, OFFSET)
-        return numbers, self.offsets_of(at)
+            return numbers, delay_column(self.columns, OFFSET)
+        return numbers, self.offsets_at(at)
 
     def item_indices(self) -> I64:
         """Return each row's 0-based index in its record's lists, int64[n]."""
@@ -133,7 +133,7 @@ class MicroBatch:
         after = replace(
             self,
             begin=place,
-            offsets=tuple(map(sum, zip(self.offsets, self._counts(place), strict=True))),
+            offsets=tuple(map(sum, zip(self.offsets, self._counts_before(place), strict=True))),
             origins=None if self.origins is None else self.origins[cut:],
             places=self.places[row:],
             columns=self.columns.slice(row),
@@ -175,7 +175,7 @@ class MicroBatch:
             )
             yield own, part
 
-    def offsets_of(self, at: I64) -> I64:
+    def offsets_at(self, at: I64) -> I64:
         """Return the partition offsets of the records at the ascending indices `at`."""
         if self.origins is None:
             return self.offsets[0] + at
@@ -192,10 +192,10 @@ class MicroBatch:
         at = self.places - self.begin
         first = np.array([positions.get(name, 0) for name in self.partitions], np.int64)
         return np.flatnonzero(
-            self.offsets_of(at) >= first[0 if self.origins is None else self.origins[at]]
+            self.offsets_at(at) >= first[0 if self.origins is None else self.origins[at]]
         )
 
-    def only(self, rows: I64) -> MicroBatch:
+    def select_rows(self, rows: I64) -> MicroBatch:
         """Return the batch with only the given rows (ascending). It still covers the same stream offsets."""
         if len(rows) == len(self.places):
             return self
@@ -205,7 +205,7 @@ class MicroBatch:
         else:
             chosen = np.zeros(len(self.places), np.bool_)
             chosen[rows] = True
-            columns = where(self.columns, chosen)
+            columns = filter_rows(self.columns, chosen)
         has_lists = self.items is not None or (self.places[1:] == self.places[:-1]).any()
         return replace(
             self,
@@ -241,7 +241,7 @@ class MicroBatch:
         return replace(
             self,
             places=self.places[good],
-            columns=where(self.columns, good),
+            columns=filter_rows(self.columns, good),
             event_ts_us=self.event_ts_us[good],
             slates=self.slates_at(good),
             items=None if self.items is None else self.items[good],
@@ -260,7 +260,7 @@ class MicroBatch:
                 offsets[:, number] += np.searchsorted(own, places - self.begin)
         return offsets
 
-    def _counts(self, place: int) -> list[int]:
+    def _counts_before(self, place: int) -> list[int]:
         if self.origins is None:
             return [place - self.begin, *[0] * (len(self.partitions) - 1)]
         before = self.origins[: place - self.begin]
@@ -268,7 +268,7 @@ class MicroBatch:
         return counts
 
 
-def joined(batches: Sequence[MicroBatch]) -> MicroBatch:
+def concat_micro_batches(batches: Sequence[MicroBatch]) -> MicroBatch:
     """Concatenate one or more consecutive micro-batches. A single batch is not copied."""
     filled = [batch for batch in batches if batch.begin < batch.end] or list(batches[:1])
     if len(filled) == 1:
@@ -286,9 +286,11 @@ def joined(batches: Sequence[MicroBatch]) -> MicroBatch:
         offsets=tuple(offsets.values()),
         origins=None
         if len(offsets) == 1
-        else np.concatenate([_renumbered(b, numbers) for b in filled]),
+        else np.concatenate([_renumber(b, numbers) for b in filled]),
         places=np.concatenate([batch.places for batch in filled]),
-        columns=concatenated([b.columns for b in filled if b.columns.num_rows] or [first.columns]),
+        columns=concat_batches(
+            [b.columns for b in filled if b.columns.num_rows] or [first.columns]
+        ),
         event_ts_us=np.concatenate([batch.event_ts_us for batch in filled]),
         invalid_records=[
             invalid_record for batch in filled for invalid_record in batch.invalid_records
@@ -298,7 +300,7 @@ def joined(batches: Sequence[MicroBatch]) -> MicroBatch:
     )
 
 
-def _renumbered(batch: MicroBatch, numbers: Mapping[str, int]) -> I32:
+def _renumber(batch: MicroBatch, numbers: Mapping[str, int]) -> I32:
     own = np.array([numbers[partition] for partition in batch.partitions], np.int32)
     if batch.origins is None:
         return np.full(batch.end - batch.begin, own[0], np.int32)

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.ingest.stream.hashing import mixed, uniform
-from trilith.model.assembly.assemble import select
+from trilith.ingest.stream.hashing import hash_uniform, salted_hash
+from trilith.model.assembly.assemble import select_rows
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I64, U64
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.worker.stream.micro_batch import MicroBatch
 
 
-def sampled(
+def downsample(
     records: MicroBatch, batch: Batch, sampling: NegativeSampling
 ) -> tuple[MicroBatch, Batch, I64 | None]:
     """Downsample negative examples and keep all positives. Dropped records still count as consumed.
@@ -31,24 +31,24 @@ def sampled(
     labels = batch.labels
     if labels is None or not batch.size:
         return records, replace(batch, sampling=sampling), None
-    keys = keys_of_rows(records)
-    rows = np.flatnonzero((labels > 0) | (uniform(keys, 0) < sampling.rate))
-    kept = select(batch, rows)
+    keys = row_position_hashes(records)
+    rows = np.flatnonzero((labels > 0) | (hash_uniform(keys, 0) < sampling.rate))
+    kept = select_rows(batch, rows)
     if sampling.correction == "weight":
-        counts = sampling.counts(labels[rows])
+        counts = sampling.sampling_weights(labels[rows])
         kept = replace(kept, weights=counts if kept.weights is None else kept.weights * counts)
     if batch.names is not None and len(rows):
         fids = np.concatenate([column.fids for column in kept.columns.values()])
-        kept = replace(kept, names=batch.names.among(fids))
-    return records.only(rows), replace(kept, sampling=sampling), rows
+        kept = replace(kept, names=batch.names.subset(fids))
+    return records.select_rows(rows), replace(kept, sampling=sampling), rows
 
 
-def keys_of_rows(records: MicroBatch) -> U64:
+def row_position_hashes(records: MicroBatch) -> U64:
     """Return a hash of each row's partition, offset and index within its record, uint64[n]."""
     at = records.places - records.begin
-    offsets, salts = records.offsets_of(at), np.empty(len(at), np.uint64)
+    offsets, salts = records.offsets_at(at), np.empty(len(at), np.uint64)
     numbers = np.zeros(len(at), np.int32) if records.origins is None else records.origins[at]
     for number, partition in enumerate(records.partitions):
         salts[numbers == number] = xxh3_64_intdigest(partition.encode())
     within = np.arange(len(at)) - np.searchsorted(at, at)
-    return mixed(mixed(salts, offsets.view(np.uint64)), within.view(np.uint64))
+    return salted_hash(salted_hash(salts, offsets.view(np.uint64)), within.view(np.uint64))

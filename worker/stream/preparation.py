@@ -8,29 +8,29 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.ingest.arrow import arrow_array
-from trilith.ingest.joiner.delayed import COLUMNS, SHOWN_AT, column_of, with_columns
+from trilith.ingest.joiner.delayed import COLUMNS, SHOWN_AT, delay_column, with_delays
 from trilith.ingest.joiner.spec import TIME
-from trilith.ingest.sources.passes import LABELS, pass_of
+from trilith.ingest.sources.passes import LABELS, pass_number
 from trilith.ingest.stream.events import (
     ACTION_DELAY,
     NO_TIME,
     NOT,
     OUTSIDE,
     SHOWN,
-    counted_as,
-    only_counted,
-    replaced,
+    count_only_mask,
+    counting_mask,
+    replace_bad_times,
 )
-from trilith.model.assembly.assemble import concatenated, select
+from trilith.model.assembly.assemble import concat_batches, select_rows
 from trilith.model.assembly.event_time import OffsetClock
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.columns.values import shown
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.values import format_scalar
 from trilith.model.features.id_names import id_texts
 from trilith.model.features.slates import are_adjacent
 from trilith.model.recommender.events import EventWeights
 from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.stream.delayed import Arrivals, is_labeled
-from trilith.worker.stream.negatives import sampled
+from trilith.worker.stream.negatives import downsample
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -70,11 +70,11 @@ class CountedExamples(NamedTuple):
     stores: Bool | None = None
     is_late: bool = False
 
-    def learning(self, rows: I64) -> CountedExamples:
+    def training_only_on(self, rows: I64) -> CountedExamples:
         """Return a copy that trains only on `rows`. All examples still update stateful features."""
         return self._replace(learned=rows if self.learned is None else self.learned[rows])
 
-    def without(self, places: I64, rows: I64) -> CountedExamples:
+    def without_examples(self, places: I64, rows: I64) -> CountedExamples:
         """Remove the examples whose stream indices are in `places`. `rows` are the training rows to keep."""
         left = ~np.isin(self.places, places)
         own, learned = np.flatnonzero(left), self.learned
@@ -82,7 +82,7 @@ class CountedExamples(NamedTuple):
             learned = learned[rows]
             learned = np.where(learned < 0, -1, (np.cumsum(left) - 1)[learned])
         return CountedExamples(
-            batch=select(self.batch, own),
+            batch=select_rows(self.batch, own),
             groups=self.groups[own],
             places=self.places[own],
             learned=learned,
@@ -107,7 +107,7 @@ class CatalogUpdates(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Prepared:
+class PreparedBatch:
     """A training batch with the records it was made from. Row i of both is the same example.
 
     retimed: The number of rows whose event time was replaced. repeated: The number of dropped duplicates.
@@ -136,10 +136,10 @@ class Prepared:
     notes: Collection[str] = ()
     counts: F32 | None = None
 
-    def with_lookups(self, lookups: Mapping[str, Lookup]) -> Prepared:
+    def with_lookups(self, lookups: Mapping[str, Lookup]) -> PreparedBatch:
         return replace(self, lookups=lookups)
 
-    def repeated_from(self, first: int) -> Prepared:
+    def mark_repeated(self, first: int) -> PreparedBatch:
         """Mark the examples from row `first` on as trained on before, so that they are not counted again."""
         rows, seen = np.arange(self.batch.size), self.seen if first else None
         if seen is not None:
@@ -157,23 +157,25 @@ class Prepared:
         return np.append(starts, -1 - np.arange(self.replayed))
 
     @property
-    def fresh(self) -> Prepared:
+    def without_replayed(self) -> PreparedBatch:
         """A view of the batch without its replayed examples."""
         if not self.replayed and self.counts is None:
             return self
-        own = self.batch.part(slice(0, self.batch.size - self.replayed), self.batch.spans)
+        own = self.batch.slice(slice(0, self.batch.size - self.replayed), self.batch.spans)
         own = own if self.counts is None else replace(own, weights=self.counts)
         return replace(self, batch=own, replayed=0, counts=None)
 
-    def without(self, rows: I64, reason: str) -> tuple[Prepared, I64]:
+    def reject_rows(self, rows: I64, reason: str) -> tuple[PreparedBatch, I64]:
         """Reject the records of `rows`. Return the batch without them, and the indices of the rows kept."""
         good = self.records.reject(dict.fromkeys(rows.tolist(), reason))
         left = np.flatnonzero(np.isin(self.records.places, good.places))
-        batch = select(self.batch, left)
-        kept = Prepared(good, batch, self.retimed, repeated=self.repeated, updates=self.updates)
+        batch = select_rows(self.batch, left)
+        kept = PreparedBatch(
+            good, batch, self.retimed, repeated=self.repeated, updates=self.updates
+        )
         return replace(kept, arrivals=self.arrivals, raw=self.raw), left
 
-    def split_every(self, n: int) -> Iterator[Prepared]:
+    def split_every(self, n: int) -> Iterator[PreparedBatch]:
         """Split the batch into views of n records. Requires one example per record and no corrected times.
 
         The counted examples, if any, must be those of `batch`.
@@ -181,13 +183,13 @@ class Prepared:
         keys = self.keys
         for rows, part in self.records.split_every(n):
             own = None if keys is None else keys.between(part.begin, part.end)
-            batch, seen = self.batch.part(rows, part.spans), None
+            batch, seen = self.batch.slice(rows, part.spans), None
             if self.seen is not None and batch.size:
                 seen = CountedExamples(batch, part.slate_starts, part.places)
-            yield Prepared(part, batch, keys=own, seen=seen, notes=self.notes)
+            yield PreparedBatch(part, batch, keys=own, seen=seen, notes=self.notes)
 
 
-def prepare(
+def prepare_batches(
     stream: Iterable[MicroBatch],
     examples: ExampleSpec,
     clock: Clock,
@@ -196,7 +198,7 @@ def prepare(
     delay: LabelDelay | None = None,
     *,
     keeps_raw: bool = False,
-) -> Iterator[Prepared]:
+) -> Iterator[PreparedBatch]:
     """Convert each micro-batch to a training batch, stamped with the wall time at which it was read.
 
     Raises model.errors.FeatureError if the records lack a column that the features need.
@@ -204,78 +206,78 @@ def prepare(
         makes small batches much cheaper.
     delay: Set if the stream comes from worker.stream.delayed.
     """
-    for raw, prepared in _whole(stream, examples, clock, size_at, unique, delay):
+    for raw, prepared in _prepare_unsampled(stream, examples, clock, size_at, unique, delay):
         if keeps_raw:
             own = prepared.records
             if (raw.begin, raw.end) != (own.begin, own.end):
                 raw = raw.split_at(own.begin)[1].split_at(own.end)[0]
             prepared = replace(prepared, raw=raw)
         if examples.sampling is not None:
-            records, batch, rows = sampled(prepared.records, prepared.batch, examples.sampling)
+            records, batch, rows = downsample(prepared.records, prepared.batch, examples.sampling)
             seen = prepared.seen
             if seen is not None and rows is not None:
-                seen = seen.learning(rows)
+                seen = seen.training_only_on(rows)
             prepared = replace(prepared, records=records, batch=batch, seen=seen)
         yield prepared
 
 
-def _whole(
+def _prepare_unsampled(
     stream: Iterable[MicroBatch],
     examples: ExampleSpec,
     clock: Clock,
     size_at: Callable[[int], int] | None,
     unique: UniqueEvents | None,
     delay: LabelDelay | None,
-) -> Iterator[tuple[MicroBatch, Prepared]]:
+) -> Iterator[tuple[MicroBatch, PreparedBatch]]:
     """Yield training batches without negative sampling, each with the micro-batch that contains it."""
     for raw in stream:
         if delay is not None:
-            yield raw, _prepared(raw, examples, clock, unique, Arrivals.of(raw, delay))
+            yield raw, _prepare_batch(raw, examples, clock, unique, Arrivals.from_batch(raw, delay))
         elif size_at is None or raw.end - raw.begin <= (batch_size := size_at(raw.begin)):
-            yield raw, _prepared(raw, examples, clock, unique)
-        elif (whole := _prepared_together(raw, examples, clock, unique)) is None:
+            yield raw, _prepare_batch(raw, examples, clock, unique)
+        elif (whole := _prepare_together(raw, examples, clock, unique)) is None:
             for _, part in raw.split_every(batch_size):
-                yield part, _prepared(part, examples, clock, unique)
+                yield part, _prepare_batch(part, examples, clock, unique)
         else:
             for piece in whole.split_every(batch_size):
                 yield raw, piece
 
 
-def _prepared_together(
+def _prepare_together(
     raw: MicroBatch, examples: ExampleSpec, clock: Clock, unique: UniqueEvents | None
-) -> Prepared | None:
+) -> PreparedBatch | None:
     """Prepare several batches as one, or return None if the result would depend on where they are split.
 
     This is the case with replacement times, catalog updates and records that are only counted.
     """
-    is_tallied = examples.features.is_live and only_counted(raw.columns) is not None
+    is_tallied = examples.features.is_stateful and count_only_mask(raw.columns) is not None
     if is_tallied or (raw.event_ts_us < 0).any():
         return None
     # Pair counts, the only state of such a job, do not use ranks.
-    whole = _prepared(replace(raw, ranks=None), examples, clock, unique)
+    whole = _prepare_batch(replace(raw, ranks=None), examples, clock, unique)
     return whole if whole.seen is None or whole.seen.batch is whole.batch else None
 
 
-def _prepared(
+def _prepare_batch(
     raw: MicroBatch,
     examples: ExampleSpec,
     clock: Clock,
     unique: UniqueEvents | None,
     arrivals: Arrivals | None = None,
-) -> Prepared:
-    records = raw if examples.explode is None else exploded(raw, examples.explode)
+) -> PreparedBatch:
+    records = raw if examples.explode is None else explode_records(raw, examples.explode)
     retimed = 0
     if (records.event_ts_us < 0).any():
-        records, retimed = with_corrected_times(records)
+        records, retimed = correct_event_times(records)
     counters = None
-    if (is_counter := only_counted(records.columns)) is not None:
-        counters = records.only(np.flatnonzero(is_counter))
-        records = records.only(np.flatnonzero(~is_counter))
+    if (is_counter := count_only_mask(records.columns)) is not None:
+        counters = records.select_rows(np.flatnonzero(is_counter))
+        records = records.select_rows(np.flatnonzero(~is_counter))
     event_ts_us = records.event_ts_us
     if isinstance(examples.event_time, OffsetClock):
-        event_ts_us = examples.event_time.of(records.places)
+        event_ts_us = examples.event_time.event_times_us(records.places)
     elif arrivals is not None:
-        shown_us = column_of(records.columns, SHOWN_AT)
+        shown_us = delay_column(records.columns, SHOWN_AT)
         event_ts_us = np.where(is_labeled(records.columns), shown_us, event_ts_us)
     assembled = examples.assemble(
         records.columns, event_ts_us, records.spans, ingest_us=clock.now_us()
@@ -283,16 +285,16 @@ def _prepared(
     bad, batch, numbers = assembled.bad_rows, assembled.batch, assembled.numbers
     described, notes = None, assembled.notes
     if bad and (rule := examples.update_rule) is not None:
-        records, bad, described = _without_updates(records, event_ts_us, bad, rule, examples)
+        records, bad, described = _extract_updates(records, event_ts_us, bad, rule, examples)
     if bad and is_counter is not None and not isinstance(examples.label, EventWeights):
-        records, bad = _without_outside_events(records, bad, examples.update_rule)
+        records, bad = _skip_outside_events(records, bad, examples.update_rule)
     good = records.reject({b.row: b.reason for b in bad}, {b.row: b.value for b in bad})
     if len(good.places) < batch.size:
         # Some examples were rejected because of other examples of the same record.
         usable = np.ones(len(records.places), np.bool_)
         usable[[b.row for b in bad]] = False
         kept = np.isin(records.places[usable], good.places)
-        batch = select(batch, np.flatnonzero(kept))
+        batch = select_rows(batch, np.flatnonzero(kept))
         numbers = None if numbers is None else numbers[kept]
     is_timed = not isinstance(examples.event_time, OffsetClock)
     batch = replace(batch, hashes=row_hashes(batch, is_timed=is_timed))
@@ -304,33 +306,35 @@ def _prepared(
     labeled = None if arrivals is None else is_labeled(good.columns)
     new = slice(None) if labeled is None else ~labeled
     keys = None if unique is None else unique.keys(raw, good.places[new], batch.event_ts_us[new])
-    if features.is_live or features.selection or described or arrivals is not None:
+    if features.is_stateful or features.selection or described or arrivals is not None:
         seen = (
             CountedExamples(batch, good.slate_starts, good.places, numbers=numbers)
             if batch.size
             else None
         )
         # An unknown label counts as no click. A number has no such default.
-        blank = np.nan if features.pairs and features.pairs.shares else 0.0
+        blank = np.nan if features.pair_counts and features.pair_counts.shares else 0.0
         if seen is not None and labeled is not None:
-            seen = _as_arrived(seen, labeled, good.event_ts_us, blank)
+            seen = _count_at_arrival(seen, labeled, good.event_ts_us, blank)
         if counters is not None and features.counts_actions:
-            seen = _with_counters(seen, good, counters, examples)
+            seen = _add_count_only_records(seen, good, counters, examples)
         elif seen is not None and not are_adjacent(seen.groups):
-            seen = _read_before_counted(seen, blank)
+            seen = _split_reads_from_counts(seen, blank)
         if seen is not None and features.drawn is not None:
             # A drawn negative repeats the attributes of an old record, or those of another item.
             seen = seen._replace(stores=np.asarray(seen.batch.labels) > 0)
         if described is not None:
-            seen = _with_updates(seen, described.examples)
+            seen = _insert_updates(seen, described.examples)
         if seen is not None and raw.ranks is not None:
-            seen = seen._replace(batch=replace(seen.batch, ranks=raw.ranks_at(seen.places)))
+            seen = seen._replace(batch=replace(seen.batch, ranks=raw.partitions_at(seen.places)))
     updates = None if described is None else described.updates
-    prepared = Prepared(good, batch, retimed, keys=keys, seen=seen, updates=updates, notes=notes)
-    return prepared if arrivals is None else _only_labeled(prepared, arrivals)
+    prepared = PreparedBatch(
+        good, batch, retimed, keys=keys, seen=seen, updates=updates, notes=notes
+    )
+    return prepared if arrivals is None else _keep_labeled(prepared, arrivals)
 
 
-def _as_arrived(
+def _count_at_arrival(
     seen: CountedExamples, labeled: Bool, arrived_us: I64, blank: float
 ) -> CountedExamples:
     """Count a view when an example is shown, and its outcomes when its label arrives, as the joiner does."""
@@ -343,52 +347,52 @@ def _as_arrived(
     )
 
 
-def _only_labeled(prepared: Prepared, arrivals: Arrivals) -> Prepared:
+def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
     """Train only on the examples whose labels have arrived. Unusable records were counted when shown."""
     records, rows = prepared.records, np.flatnonzero(is_labeled(prepared.records.columns))
     records = replace(
-        records.only(rows),
+        records.select_rows(rows),
         invalid_records=[
             invalid
             for invalid in records.invalid_records
-            if pass_of(invalid.record.partition) != LABELS
+            if pass_number(invalid.record.partition) != LABELS
         ],
-        skipped=max(0, records.skipped - arrivals.labels + int(arrivals.is_labeled.sum())),
+        skipped=max(0, records.skipped - arrivals.label_count + int(arrivals.is_labeled.sum())),
     )
-    batch, seen = select(prepared.batch, rows), prepared.seen
+    batch, seen = select_rows(prepared.batch, rows), prepared.seen
     if prepared.batch.names is not None and len(rows):
         fids = np.concatenate([column.fids for column in batch.columns.values()])
-        batch = replace(batch, names=prepared.batch.names.among(fids))
-    seen = None if seen is None else seen.learning(rows)
+        batch = replace(batch, names=prepared.batch.names.subset(fids))
+    seen = None if seen is None else seen.training_only_on(rows)
     return replace(prepared, records=records, batch=batch, seen=seen, arrivals=arrivals)
 
 
-class _Described(NamedTuple):
+class _CatalogExamples(NamedTuple):
     """A batch's catalog updates, as examples that only store their attributes."""
 
     examples: CountedExamples
     updates: CatalogUpdates
 
 
-def _without_updates(
+def _extract_updates(
     records: MicroBatch,
     event_ts_us: I64,
     bad: Sequence[BadRow],
     rule: UpdateRule,
     examples: ExampleSpec,
-) -> tuple[MicroBatch, Sequence[BadRow], _Described | None]:
+) -> tuple[MicroBatch, Sequence[BadRow], _CatalogExamples | None]:
     """Take the valid catalog updates out of the rows that are no examples. Also return the other bad rows."""
     rows = np.array([bad_row.row for bad_row in bad])
     if SHOWN_AT in records.columns.schema.names:
         rows = rows[~is_labeled(records.columns)[rows]]
-    rows = rows[rule.matches(records.only(rows).columns)] if len(rows) else rows
+    rows = rows[rule.matches(records.select_rows(rows).columns)] if len(rows) else rows
     if not len(rows):
         return records, bad, None
-    found = examples.assemble_updates(records.only(rows).columns, event_ts_us[rows])
+    found = examples.assemble_updates(records.select_rows(rows).columns, event_ts_us[rows])
     reasons = {bad_row.row: bad_row for bad_row in bad}
     reasons |= {int(rows[bad_row.row]): bad_row for bad_row in found.bad_rows}
     rows = np.delete(rows, [bad_row.row for bad_row in found.bad_rows])
-    own, left = records.only(rows), np.delete(np.arange(len(records.places)), rows)
+    own, left = records.select_rows(rows), np.delete(np.arange(len(records.places)), rows)
     for row in rows.tolist():
         del reasons[row]
     bad = [
@@ -410,23 +414,23 @@ def _without_updates(
         stores=~views,
     )
     updates = CatalogUpdates(len(rows), items, names, int(event_ts_us[rows].max()))
-    return records.only(left), bad, _Described(counted, updates)
+    return records.select_rows(left), bad, _CatalogExamples(counted, updates)
 
 
-def _without_outside_events(
+def _skip_outside_events(
     records: MicroBatch, bad: Sequence[BadRow], rule: UpdateRule | None
 ) -> tuple[MicroBatch, Sequence[BadRow]]:
     """Skip the bad rows that only a feed can use. Invalid catalog updates stay among the bad rows."""
     rows = np.array([bad_row.row for bad_row in bad])
-    rows = np.sort(rows[counted_as(records.columns, OUTSIDE)[rows]])
+    rows = np.sort(rows[counting_mask(records.columns, OUTSIDE)[rows]])
     if rule is not None and len(rows):
-        rows = rows[~rule.matches(records.only(rows).columns)]
+        rows = rows[~rule.matches(records.select_rows(rows).columns)]
     left, skipped = np.delete(np.arange(len(records.places)), rows), {*rows.tolist()}
     bad = [replace(b, row=int(np.searchsorted(left, b.row))) for b in bad if b.row not in skipped]
-    return replace(records.only(left), skipped=records.skipped + len(rows)), bad
+    return replace(records.select_rows(left), skipped=records.skipped + len(rows)), bad
 
 
-def _with_updates(seen: CountedExamples | None, updates: CountedExamples) -> CountedExamples:
+def _insert_updates(seen: CountedExamples | None, updates: CountedExamples) -> CountedExamples:
     """Insert catalog updates among the counted examples, each before the first slate that begins after it."""
     if seen is None:
         return updates._replace(learned=np.empty(0, np.int64))
@@ -437,21 +441,21 @@ def _with_updates(seen: CountedExamples | None, updates: CountedExamples) -> Cou
     views = np.ones(size, np.bool_) if seen.views is None else seen.views
     stores = views if seen.stores is None else seen.stores
 
-    def merged(own: Any, more: Any) -> Any:
+    def interleave(own: Any, more: Any) -> Any:
         return None if own is None else np.concatenate([own, more])[order]
 
     return CountedExamples(
-        batch=select(concatenated([seen.batch, updates.batch]), order),
-        groups=merged(seen.groups, updates.groups),
-        places=merged(seen.places, updates.places),
+        batch=select_rows(concat_batches([seen.batch, updates.batch]), order),
+        groups=interleave(seen.groups, updates.groups),
+        places=interleave(seen.places, updates.places),
         learned=np.where(learned < 0, -1, np.argsort(order)[learned]),
-        numbers=merged(seen.numbers, updates.numbers),
-        views=merged(views, updates.views),
-        stores=merged(stores, updates.stores),
+        numbers=interleave(seen.numbers, updates.numbers),
+        views=interleave(views, updates.views),
+        stores=interleave(stores, updates.stores),
     )
 
 
-def _read_before_counted(seen: CountedExamples, blank: float) -> CountedExamples:
+def _split_reads_from_counts(seen: CountedExamples, blank: float) -> CountedExamples:
     """Duplicate each example, so that interleaved slates see statistics as of the slate's start.
 
     One copy reads the counts where its slate begins, and the other updates them in stream order.
@@ -460,7 +464,7 @@ def _read_before_counted(seen: CountedExamples, blank: float) -> CountedExamples
     _, first, slate = np.unique(seen.groups, return_index=True, return_inverse=True)
     order = np.argsort(np.append(2 * first[slate], 2 * np.arange(n) + 1), kind="stable")
     rows, is_counted = order % n, order >= n
-    twice = select(batch, rows)
+    twice = select_rows(batch, rows)
     twice.event_ts_us[~is_counted] = batch.event_ts_us[first[slate]][rows[~is_counted]]
     if twice.labels is not None:
         twice.labels[~is_counted] = blank
@@ -475,26 +479,26 @@ def _read_before_counted(seen: CountedExamples, blank: float) -> CountedExamples
     )
 
 
-def _with_counters(
+def _add_count_only_records(
     seen: CountedExamples | None, good: MicroBatch, counters: MicroBatch, examples: ExampleSpec
 ) -> CountedExamples | None:
     """Return the examples that update statistics, or None if there are none.
 
     These are the valid count-only records in `counters`, plus the training examples not yet counted.
     """
-    columns, shown_us, counted_us = _as_shown(counters, examples)
+    columns, shown_us, counted_us = _at_impression_time(counters, examples)
     found = examples.assemble(columns, shown_us)
     if found.bad_rows:
         usable = np.delete(np.arange(len(shown_us)), [bad.row for bad in found.bad_rows])
-        counters, counted_us = counters.only(usable), counted_us[usable]
+        counters, counted_us = counters.select_rows(usable), counted_us[usable]
     batch = replace(found.batch, event_ts_us=counted_us)
-    groups, views = counters.slate_starts, counted_as(counters.columns, SHOWN)
+    groups, views = counters.slate_starts, counting_mask(counters.columns, SHOWN)
     learned = np.full(len(good.places), -1)
     counted = CountedExamples(batch, groups, counters.places, learned, views=views)
-    if seen is not None and len(own := np.flatnonzero(~counted_as(good.columns, NOT))):
+    if seen is not None and len(own := np.flatnonzero(~counting_mask(good.columns, NOT))):
         learned[own] = np.arange(len(own))
         counted = CountedExamples(
-            concatenated([select(seen.batch, own), batch]),
+            concat_batches([select_rows(seen.batch, own), batch]),
             np.concatenate([seen.groups[own], groups]),
             np.concatenate([seen.places[own], counters.places]),
             learned,
@@ -503,7 +507,9 @@ def _with_counters(
     return counted if counted.batch.size else None
 
 
-def _as_shown(counters: MicroBatch, examples: ExampleSpec) -> tuple[pa.RecordBatch, I64, I64]:
+def _at_impression_time(
+    counters: MicroBatch, examples: ExampleSpec
+) -> tuple[pa.RecordBatch, I64, I64]:
     """Return count-only records as of their impressions, the impressions' times, and the times to count them at.
 
     As in a replay, an action counts at its own time, but for the impression's IDs, such as its hour of the day.
@@ -511,7 +517,7 @@ def _as_shown(counters: MicroBatch, examples: ExampleSpec) -> tuple[pa.RecordBat
     columns, times_us = counters.columns, counters.event_ts_us
     if ACTION_DELAY not in columns.schema.names or isinstance(examples.event_time, OffsetClock):
         return columns, times_us, times_us
-    delays_us = np.nan_to_num(numbers_of(columns[ACTION_DELAY]).values).astype(np.int64)
+    delays_us = np.nan_to_num(parse_numbers(columns[ACTION_DELAY]).values).astype(np.int64)
     if examples.event_time.column != TIME:  # the joiner copies other columns from the impression
         return columns, times_us, times_us + delays_us
     shown_us = times_us - delays_us
@@ -519,13 +525,13 @@ def _as_shown(counters: MicroBatch, examples: ExampleSpec) -> tuple[pa.RecordBat
     return columns.set_column(at, TIME, arrow_array(shown_us)), shown_us, times_us
 
 
-def with_corrected_times(records: MicroBatch) -> tuple[MicroBatch, int]:
+def correct_event_times(records: MicroBatch) -> tuple[MicroBatch, int]:
     """Replace untrusted event times, and return the records and the number of replacements.
 
     A row with NO_TIME gets the time of the previous row, or of the next one at the start of the batch. If no
     row has a time, all are rejected.
     """
-    times = replaced(records.event_ts_us)
+    times = replace_bad_times(records.event_ts_us)
     is_timed = times != NO_TIME
     if not is_timed.any():
         return records.reject(dict.fromkeys(range(len(is_timed)), TOO_FAR_AHEAD)), 0
@@ -534,18 +540,18 @@ def with_corrected_times(records: MicroBatch) -> tuple[MicroBatch, int]:
     return replace(records, event_ts_us=times[np.maximum.accumulate(own)]), retimed
 
 
-def exploded(records: MicroBatch, spec: ExplodeSpec) -> MicroBatch:
+def explode_records(records: MicroBatch, spec: ExplodeSpec) -> MicroBatch:
     """Expand each record to one row per example. Records without an example are rejected."""
     found = spec.explode(records.columns)
     reasons = {row: rejection.reason for row, rejection in found.rejections.items()}
     values = {
-        row: shown(records.columns.column(rejection.column)[row])
+        row: format_scalar(records.columns.column(rejection.column)[row])
         for row, rejection in found.rejections.items()
     }
     columns = found.columns
     if SHOWN_AT in records.columns.schema.names:
-        kept = (column_of(records.columns, name)[found.records] for name in COLUMNS)
-        columns = with_columns(columns, *kept)
+        kept = (delay_column(records.columns, name)[found.records] for name in COLUMNS)
+        columns = with_delays(columns, *kept)
     return replace(
         records.reject(reasons, values),
         places=records.places[found.records],

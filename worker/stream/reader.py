@@ -18,22 +18,22 @@ import pyarrow as pa
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.event_times import BEFORE_ALL, TimeContext, readable_times, timed
+from trilith.ingest.stream.event_times import BEFORE_ALL, TimeContext, readable_times, timed_chunks
 from trilith.ingest.stream.events import (
     PREVIEWED_RECORDS,
     RejectedRecord,
+    as_live,
     close_stream,
-    live,
     preview,
-    replaced,
+    replace_bad_times,
 )
 from trilith.model.assembly.event_time import OffsetClock
-from trilith.ps.stream import oldest
-from trilith.worker.stream.aligned import TICKS_PER_PASS, BatchingRules, aligned
-from trilith.worker.stream.batching import batches, batches_of_slates
-from trilith.worker.stream.merge import MOST_OPEN, Feed, merged
+from trilith.ps.stream import min_positions
+from trilith.worker.stream.aligned import TICKS_PER_PASS, BatchingRules, align_to_windows
+from trilith.worker.stream.batching import iter_batches, iter_slate_batches
+from trilith.worker.stream.merge import MOST_OPEN, MergeInput, merge_by_event_time
 from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch
-from trilith.worker.stream.slates import with_slates
+from trilith.worker.stream.slates import identify_slates
 from trilith.worker.stream.transient_errors import read_with_retries
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
     from trilith.worker.stream.aligned import Windows
-    from trilith.worker.stream.batching import Sizes
+    from trilith.worker.stream.batching import OffsetSizes
     from trilith.worker.stream.slates import SlateKeys
 
 # How long an idle live stream waits before it checks whether to stop: at first, and after so many waits.
@@ -92,7 +92,7 @@ class StreamReader:
     """
 
     _most_open = MOST_OPEN
-    # See worker.stream.batching.batches_of_slates.
+    # See worker.stream.batching.iter_slate_batches.
     _cut_at: Callable[[MicroBatch, int], int] | None = None
 
     def __init__(
@@ -103,7 +103,7 @@ class StreamReader:
         columns: Sequence[str],
         batch_size: int,
         max_jump_us: int | None = None,
-        sizes: Sizes | None = None,
+        sizes: OffsetSizes | None = None,
         at_once: int = 1,
         is_over: Callable[[], bool] = lambda: False,
         on_broken: Callable[[SourceError], object] | None = None,
@@ -126,8 +126,8 @@ class StreamReader:
         self._slate_keys = slate_keys
         self._size_at = size_at or (lambda _: batch_size)
         self._windows = windows
-        self._cutting = BatchingRules(
-            self._times,
+        self._batching_rules = BatchingRules(
+            self._event_times,
             self._size_at
             if slate_keys or sizes or at_once == 1
             else lambda _: batch_size * at_once,
@@ -135,9 +135,9 @@ class StreamReader:
             pass_number * TICKS_PER_PASS,
         )
         self._earliest: dict[str, int] = {}
-        self._context = TimeContext((clock or SystemClock()).now_us, self._first_times)
-        self._first: list[int] = []
-        self._waits = 0
+        self._context = TimeContext((clock or SystemClock()).now_us, self._first_event_times)
+        self._first_times_us: list[int] = []
+        self._wait_count = 0
 
     def read(
         self,
@@ -158,18 +158,20 @@ class StreamReader:
         only_uneven: Read only the records that some shards have applied and others have not.
         """
         failures: list[SourceError] = []
-        ranks = self._ranks(partitions, states)
-        at = oldest([{name: state.get(name, 0) for name in partitions} for state in states] or [{}])
+        ranks = self._partition_ranks(partitions, states)
+        at = min_positions(
+            [{name: state.get(name, 0) for name in partitions} for state in states] or [{}]
+        )
         at = {name: at.get(name, 0) for name in partitions}
-        for limits in stages(partitions, states):
+        for limits in catch_up_stages(partitions, states):
             reached = dict(at)
-            for batch in self._stage(at, limits, place, stop=None, failures=failures):
+            for batch in self._read_stage(at, limits, place, stop=None, failures=failures):
                 reached.update((span.partition, span.end) for span in batch.spans)
                 place = batch.end
                 yield replace(batch, ranks=ranks)
             for name in partitions:
                 for begin in range(reached[name], limits[name], self._batch_size):
-                    lost = self._lost(
+                    lost = self._lost_records_batch(
                         name, begin, min(begin + self._batch_size, limits[name]), place
                     )
                     place = lost.end
@@ -177,19 +179,19 @@ class StreamReader:
             at = dict(limits)
         if not only_uneven:
             with closing(
-                self._stage(at, limits=None, place=place, stop=stop, failures=failures)
+                self._read_stage(at, limits=None, place=place, stop=stop, failures=failures)
             ) as rest:
                 yield from (
                     rest if ranks is None else (replace(batch, ranks=ranks) for batch in rest)
                 )
-        elif live(self._source) is not None and self._on_broken is not None:
+        elif as_live(self._source) is not None and self._on_broken is not None:
             # A broken partition does not end a live job, so it must not end a paused one either.
             while failures:
                 self._on_broken(failures.pop())
         if failures:
             raise failures[0]
 
-    def _ranks(
+    def _partition_ranks(
         self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
     ) -> dict[str, int] | None:
         """Number the stream partitions in source order. Deleted ones count too, so no number ever decreases."""
@@ -200,7 +202,7 @@ class StreamReader:
         ranks = {name: rank for rank, name in enumerate(listed, gone + 1)}
         return {name: ranks.get(name, 1) for name in partitions}
 
-    def _stage(
+    def _read_stage(
         self,
         begins: Mapping[str, int],
         limits: Mapping[str, int] | None,
@@ -212,82 +214,88 @@ class StreamReader:
         ends = self._until if limits is None else limits
         names = [name for name in begins if name not in ends or begins[name] < ends[name]]
         # Start times matter only for unread partitions, and only if there are several partitions.
-        earliest = self._begins([name for name in names if not begins[name] and len(names) > 1])
+        earliest = self._start_times(
+            [name for name in names if not begins[name] and len(names) > 1]
+        )
         feeds = [
-            Feed(
+            MergeInput(
                 name,
                 begins[name],
                 earliest.get(name, BEFORE_ALL),
-                partial(self._timed, name, limit=ends.get(name)),
+                partial(self._timed_chunks, name, limit=ends.get(name)),
             )
             for name in names
         ]
-        source = live(self._source) if limits is None else None
-        wait = None if source is None else partial(self._wait, source)
-        pieces = merged(
+        source = as_live(self._source) if limits is None else None
+        wait = None if source is None else partial(self._wait_for_records, source)
+        pieces = merge_by_event_time(
             feeds, place, most_open=self._most_open, wait=wait, on_broken=self._on_broken
         )
         if self._slate_keys is not None:
-            pieces = with_slates(pieces, self._slate_keys)
+            pieces = identify_slates(pieces, self._slate_keys)
         if self._windows is not None and limits is None:
-            pieces = aligned(pieces, self._windows, self._cutting)
+            pieces = align_to_windows(pieces, self._windows, self._batching_rules)
         try:
             size_at, sizes = self._size_at, self._sizes
             if self._slate_keys is not None or self._cut_at is not None:
-                yield from batches_of_slates(pieces, size_at, stop, sizes, self._cut_at)
+                yield from iter_slate_batches(pieces, size_at, stop, sizes, self._cut_at)
                 return
-            yield from batches(pieces, place, size_at, stop, sizes, self._at_once)
+            yield from iter_batches(pieces, place, size_at, stop, sizes, self._at_once)
         except SourceError as error:
             failures.append(error)
 
-    def _times(self, records: MicroBatch) -> I64:
+    def _event_times(self, records: MicroBatch) -> I64:
         clock = self._event_time
         if isinstance(clock, OffsetClock):
-            return clock.of(records.places)
-        return replaced(records.event_ts_us)
+            return clock.event_times_us(records.places)
+        return replace_bad_times(records.event_ts_us)
 
-    def _wait(self, source: LiveSource) -> bool:
+    def _wait_for_records(self, source: LiveSource) -> bool:
         """Wait for new records. Return False if reading should stop."""
         if not self._is_over():
-            self._waits += 1
-            source.wait(_QUIET_S if self._waits < _IDLE_WAITS else _IDLE_S)
+            self._wait_count += 1
+            source.wait(_QUIET_S if self._wait_count < _IDLE_WAITS else _IDLE_S)
         return not self._is_over()
 
-    def _timed(self, partition: str, begin: int, *, limit: int | None) -> Iterator[TimedChunk]:
-        def read(offset: int) -> Iterator[EventChunk]:
-            return _gapless(self._source.read(partition, offset), partition, offset)
+    def _timed_chunks(
+        self, partition: str, begin: int, *, limit: int | None
+    ) -> Iterator[TimedChunk]:
+        def read_from(offset: int) -> Iterator[EventChunk]:
+            return _check_no_gaps(self._source.read(partition, offset), partition, offset)
 
-        patient: Callable[[int], Iterator[EventChunk]] = read
-        if live(self._source) is not None:
+        patient: Callable[[int], Iterator[EventChunk]] = read_from
+        if as_live(self._source) is not None:
             most_attempts = None if limit is None else _MOST_ATTEMPTS
-            patient = partial(read_with_retries, read, partition, most_attempts=most_attempts)
-        for chunk in timed(patient, begin, self._event_time, self._max_jump_us, self._context):
-            if limit is not None and chunk.chunk.is_quiet:
-                source = live(self._source)
-                if chunk.chunk.is_silent and source is not None and self._wait(source):
+            patient = partial(read_with_retries, read_from, partition, most_attempts=most_attempts)
+        for chunk in timed_chunks(
+            patient, begin, self._event_time, self._max_jump_us, self._context
+        ):
+            if limit is not None and chunk.chunk.is_idle_marker:
+                source = as_live(self._source)
+                if chunk.chunk.is_silent and source is not None and self._wait_for_records(source):
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
-            if chunk.chunk.is_silent or not chunk.chunk.is_quiet:
-                self._waits = 0  # retries count their backoff in short waits
-            yield chunk.within(begin, limit)
+            if chunk.chunk.is_silent or not chunk.chunk.is_idle_marker:
+                self._wait_count = 0  # retries count their backoff in short waits
+            yield chunk.slice_offsets(begin, limit)
             if limit is not None and chunk.chunk.span.end >= limit:
                 return
 
-    def _begins(self, partitions: Sequence[str]) -> Positions:
+    def _start_times(self, partitions: Sequence[str]) -> Positions:
         """Return each partition's earliest plausible event time. The merge opens it only at that time."""
-        found = {name: self._begin_of(name) for name in partitions}
+        found = {name: self._earliest_time_bound(name) for name in partitions}
         before = BEFORE_ALL
         for name in sorted(found, key=found.__getitem__):
             if self._max_jump_us is not None and found[name] - before > self._max_jump_us:
                 # This is a real gap, or the first times are wrong and would open the partition too late.
-                found[name] = self._earliest[name] = min(found[name], self._first_believed(name))
+                found[name] = self._earliest[name] = min(found[name], self._first_plausible(name))
             before = max(before, found[name])
         return found
 
-    def _first_believed(self, partition: str) -> int:
+    def _first_plausible(self, partition: str) -> int:
         try:
-            for chunk in self._timed(partition, 0, limit=None):
-                if chunk.chunk.is_quiet:
+            for chunk in self._timed_chunks(partition, 0, limit=None):
+                if chunk.chunk.is_idle_marker:
                     break
                 if chunk.keys[-1] > BEFORE_ALL:
                     return int(chunk.keys[chunk.keys > BEFORE_ALL][0])
@@ -295,25 +303,27 @@ class StreamReader:
             pass  # the error is reported when the partition is read
         return BEFORE_ALL
 
-    def _begin_of(self, partition: str) -> int:
+    def _earliest_time_bound(self, partition: str) -> int:
         """Return a lower bound on a partition's plausible event times."""
         if partition not in self._earliest:
-            self._earliest[partition] = self._look_at(partition)
+            self._earliest[partition] = self._preview_min_time(partition)
         return self._earliest[partition]
 
-    def _look_at(self, partition: str) -> int:
+    def _preview_min_time(self, partition: str) -> int:
         if isinstance(self._event_time, OffsetClock):
             return 0
-        return min(self._previewed(partition), default=BEFORE_ALL)
+        return min(self._preview_event_times(partition), default=BEFORE_ALL)
 
-    def _first_times(self) -> I64:
+    def _first_event_times(self) -> I64:
         """Return the event times of the first records in the source's first few partitions."""
-        if not self._first:
+        if not self._first_times_us:
             names = self._source.partitions()[:_PREVIEWED_PARTITIONS]
-            self._first = [time for name in names for time in self._previewed(name)]
-        return np.array(self._first, np.int64)
+            self._first_times_us = [
+                time for name in names for time in self._preview_event_times(name)
+            ]
+        return np.array(self._first_times_us, np.int64)
 
-    def _previewed(self, partition: str) -> list[int]:
+    def _preview_event_times(self, partition: str) -> list[int]:
         """Return the event times of a fixed number of a partition's first records, whatever its chunk size."""
         times: list[int] = []
         if isinstance(self._event_time, OffsetClock):
@@ -321,13 +331,13 @@ class StreamReader:
         try:
             for chunk in preview(self._source, partition):
                 times += readable_times(chunk, self._event_time, PREVIEWED_RECORDS)
-                if chunk.span.end >= PREVIEWED_RECORDS or chunk.is_quiet:
+                if chunk.span.end >= PREVIEWED_RECORDS or chunk.is_idle_marker:
                     break
         except SourceError:
             return []  # the error is reported when the partition is read
         return times
 
-    def _lost(self, partition: str, begin: int, end: int, place: int) -> MicroBatch:
+    def _lost_records_batch(self, partition: str, begin: int, end: int, place: int) -> MicroBatch:
         empty = pa.RecordBatch.from_pydict(
             {name: pa.nulls(0) for name in self._columns} or {"nothing": pa.nulls(0)}
         )
@@ -349,7 +359,9 @@ class StreamReader:
         )
 
 
-def stages(partitions: Sequence[str], states: Sequence[Mapping[str, int]]) -> list[Positions]:
+def catch_up_stages(
+    partitions: Sequence[str], states: Sequence[Mapping[str, int]]
+) -> list[Positions]:
     """Return the successive stream offsets to read up to when shards resume from different offsets.
 
     Stopping there keeps a batch from crossing the offset that any shard has reached. If different shards are
@@ -364,7 +376,7 @@ def stages(partitions: Sequence[str], states: Sequence[Mapping[str, int]]) -> li
     ):
         return distinct[1:]
     found = []
-    at = oldest(own)
+    at = min_positions(own)
     for name in partitions:
         for position in sorted({state[name] for state in own} - {at[name]}):
             at = {**at, name: position}
@@ -372,7 +384,9 @@ def stages(partitions: Sequence[str], states: Sequence[Mapping[str, int]]) -> li
     return found
 
 
-def _gapless(chunks: Iterator[EventChunk], partition: str, begin: int) -> Iterator[EventChunk]:
+def _check_no_gaps(
+    chunks: Iterator[EventChunk], partition: str, begin: int
+) -> Iterator[EventChunk]:
     """Yield the chunks, and raise SourceError if they are not consecutive from `begin`."""
     try:
         for chunk in chunks:

@@ -15,14 +15,14 @@ from xxhash import xxh3_64_intdigest
 
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.stream.events import close_stream
-from trilith.model.assembly.assemble import concatenated
+from trilith.model.assembly.assemble import concat_batches
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from trilith.model.batch import Batch
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
     # Returns the training examples of a span of records. Raises SourceError.
     ReadExamples = Callable[[Span], Batch]
@@ -52,7 +52,7 @@ class ReplaySpec:
                 f"the replay share is {self.share:g}; set it above 0 and up to {_MOST:g}"
             )
 
-    def run_of(self, block: Span) -> Span:
+    def replay_range(self, block: Span) -> Span:
         """Return the offset range of earlier records to replay while training on the range `block`."""
         count = round((block.end - block.begin) * self.share / (1 - self.share))
         drawn = xxh3_64_intdigest(f"{block.partition}@{block.begin}".encode()) / 2**64
@@ -60,7 +60,7 @@ class ReplaySpec:
         return Span(block.partition, begin, begin + count)
 
 
-def block_of(partition: str, offset: int) -> Span | None:
+def replay_block_span(partition: str, offset: int) -> Span | None:
     """Return the offset range around `offset` that shares one replay sample, or None near the start."""
     if offset < _FIRST_BLOCK:
         return None
@@ -70,22 +70,24 @@ def block_of(partition: str, offset: int) -> Span | None:
 
 
 def with_replays(
-    stream: Iterable[Prepared], spec: ReplaySpec, read: ReadExamples
-) -> Iterator[Prepared]:
-    """Yield the batches, appending replayed examples to some of them (Prepared.replayed).
+    stream: Iterable[PreparedBatch], spec: ReplaySpec, read: ReadExamples
+) -> Iterator[PreparedBatch]:
+    """Yield the batches, appending replayed examples to some of them (PreparedBatch.replayed).
 
     Records that can no longer be read are not replayed, and a warning is logged.
     """
     replay = _Replay(spec, read)
     try:
         for prepared in stream:
-            earlier = [batch for span in prepared.batch.spans for batch in replay.beside(span)]
+            earlier = [
+                batch for span in prepared.batch.spans for batch in replay.batches_for_span(span)
+            ]
             if not earlier or not prepared.batch.size:
                 yield prepared
                 continue
-            batch = concatenated([prepared.batch, *earlier])
+            batch = concat_batches([prepared.batch, *earlier])
             count = batch.size - prepared.batch.size
-            yield replace(prepared, batch=batch, replayed=count).repeated_from(prepared.batch.size)
+            yield replace(prepared, batch=batch, replayed=count).mark_repeated(prepared.batch.size)
     finally:
         close_stream(stream)
 
@@ -96,33 +98,33 @@ class _Replay:
         self._read = read
         self._runs: dict[str, tuple[Span, Batch | None]] = {}
 
-    def beside(self, span: Span) -> Iterator[Batch]:
+    def batches_for_span(self, span: Span) -> Iterator[Batch]:
         """Yield the earlier examples to replay along with the records in an offset range."""
         at = span.begin // _STRIDE
         while at < span.end // _STRIDE:
-            block = block_of(span.partition, at * _STRIDE)
+            block = replay_block_span(span.partition, at * _STRIDE)
             if block is None:
                 at += 1
                 continue
             first = block.begin // _STRIDE
             last = min(span.end, block.end) // _STRIDE
-            run, strides = self._run_of(block), (block.end - block.begin) // _STRIDE
+            run, strides = self._cached_replay_run(block), (block.end - block.begin) // _STRIDE
             if run is not None:
                 rows = slice(
                     run.size * (at - first) // strides, run.size * (last - first) // strides
                 )
                 if rows.start < rows.stop:
-                    yield run.part(rows, ())
+                    yield run.slice(rows, ())
             at = last
 
-    def _run_of(self, block: Span) -> Batch | None:
+    def _cached_replay_run(self, block: Span) -> Batch | None:
         known = self._runs.get(block.partition)
         if known is None or known[0] != block:
             known = self._runs[block.partition] = block, self._read_run(block)
         return known[1]
 
     def _read_run(self, block: Span) -> Batch | None:
-        run = self._spec.run_of(block)
+        run = self._spec.replay_range(block)
         try:
             return self._read(run)
         except SourceError as error:

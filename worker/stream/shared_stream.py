@@ -55,43 +55,43 @@ class SharedStream(Generic[T]):
         at_once: The number of items to produce at a time.
         """
         self._items = items
-        self._most_ahead = max(most_ahead, at_once)
+        self._max_ahead = max(most_ahead, at_once)
         self._at_once = at_once
         # Waking the waiting followers for every item would cost more than it saves.
-        self._reported_every = max(1, self._most_ahead // 8)
+        self._notify_every = max(1, self._max_ahead // 8)
         self._cpu_s = processor_s
         self.spent_s = 0.0
         self._last: _Link[T] = _Link()
-        self._begins: list[_Link[T] | None] = [self._last] * followers
+        self._start_links: list[_Link[T] | None] = [self._last] * followers
         # Each entry is written only by its follower. None means that the follower has left.
         self._taken: list[int | None] = [0] * followers
-        self._turns = threading.Semaphore(at_work or followers)
-        self._has_turn = [False] * followers
-        self._making = threading.Lock()
-        self._moved = threading.Condition()
-        self._waiting = 0
+        self._permits = threading.Semaphore(at_work or followers)
+        self._has_permit = [False] * followers
+        self._produce_lock = threading.Lock()
+        self._progressed = threading.Condition()
+        self._waiter_count = 0
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether all consumers have stopped reading."""
         return all(taken is None for taken in self._taken)
 
-    def has_begun(self, follower: int) -> bool:
+    def has_started(self, follower: int) -> bool:
         """Return whether a follower has started reading."""
-        return self._begins[follower] is None
+        return self._start_links[follower] is None
 
-    def follow(self, follower: int, is_left: Callable[[], bool]) -> Iterator[T]:
+    def iter_for_follower(self, follower: int, is_left: Callable[[], bool]) -> Iterator[T]:
         """Yield all items to one follower, once. `is_left` is polled while waiting, to stop early.
 
         An error from the underlying iterator is raised in every follower, after the items before it.
         """
-        link, self._begins[follower] = cast("_Link[T]", self._begins[follower]), None
+        link, self._start_links[follower] = cast("_Link[T]", self._start_links[follower]), None
         taken = left = 0
         try:
             while True:
                 following = link.next
                 if following is None:
-                    self._end_turn(follower)  # never wait while holding a permit
+                    self._release_permit(follower)  # never wait while holding a permit
                     left = 0
                     if not self._wait_for_next(link, taken, is_left):
                         return
@@ -102,60 +102,60 @@ class SharedStream(Generic[T]):
                         raise link.failure
                     return
                 if not left:
-                    self._end_turn(follower)
-                    while not self._turns.acquire(timeout=_POLL_S):
+                    self._release_permit(follower)
+                    while not self._permits.acquire(timeout=_POLL_S):
                         if is_left():
                             return
-                    self._has_turn[follower], left = True, _TURN
+                    self._has_permit[follower], left = True, _TURN
                 left -= 1
                 taken += 1
                 self._taken[follower] = taken
-                if self._waiting and taken % self._reported_every == 0:
-                    self._report()
+                if self._waiter_count and taken % self._notify_every == 0:
+                    self._notify_followers()
                 yield cast("T", link.item)
         finally:
-            self.leave(follower)
+            self.remove_follower(follower)
 
-    def leave(self, follower: int) -> None:
+    def remove_follower(self, follower: int) -> None:
         """Remove a follower, so that the others no longer wait for it. Idempotent."""
-        self._begins[follower] = None
+        self._start_links[follower] = None
         self._taken[follower] = None
-        self._end_turn(follower)
-        self._report()
+        self._release_permit(follower)
+        self._notify_followers()
 
-    def _end_turn(self, follower: int) -> None:
-        with self._moved:
-            had_turn, self._has_turn[follower] = self._has_turn[follower], False
+    def _release_permit(self, follower: int) -> None:
+        with self._progressed:
+            had_turn, self._has_permit[follower] = self._has_permit[follower], False
         if had_turn:
-            self._turns.release()
+            self._permits.release()
 
-    def _report(self) -> None:
-        with self._moved:
-            self._moved.notify_all()
+    def _notify_followers(self) -> None:
+        with self._progressed:
+            self._progressed.notify_all()
 
     def _wait_for_next(self, link: _Link[T], taken: int, is_left: Callable[[], bool]) -> bool:
         """Produce the next items, or wait for another consumer to do so. Return False if this one must stop."""
         while link.next is None:
             if is_left():
                 return False
-            if not self._has_room(taken):
-                with self._moved:
-                    self._waiting += 1
-                    self._moved.wait_for(lambda: self._has_room(taken), _POLL_S)
-                    self._waiting -= 1
-            elif self._making.acquire(timeout=_POLL_S):
+            if not self._can_read_ahead(taken):
+                with self._progressed:
+                    self._waiter_count += 1
+                    self._progressed.wait_for(lambda: self._can_read_ahead(taken), _POLL_S)
+                    self._waiter_count -= 1
+            elif self._produce_lock.acquire(timeout=_POLL_S):
                 try:
                     if link.next is None:
-                        self._make()
+                        self._produce_items()
                 finally:
-                    self._making.release()
+                    self._produce_lock.release()
         return True
 
-    def _has_room(self, taken: int) -> bool:
+    def _can_read_ahead(self, taken: int) -> bool:
         slowest = min((count for count in self._taken if count is not None), default=taken)
-        return taken - slowest < self._most_ahead
+        return taken - slowest < self._max_ahead
 
-    def _make(self) -> None:
+    def _produce_items(self) -> None:
         began_s = self._cpu_s()
         for _ in range(self._at_once):
             link: _Link[T] = _Link()

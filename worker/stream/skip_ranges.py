@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import where
-from trilith.ingest.joiner.delayed import SHOWN_AT, column_of
-from trilith.ingest.stream.events import close_stream, replaced
+from trilith.ingest.arrow import filter_rows
+from trilith.ingest.joiner.delayed import SHOWN_AT, delay_column
+from trilith.ingest.stream.events import close_stream, replace_bad_times
 from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:
@@ -29,12 +29,12 @@ def drop_skipped(stream: Iterable[MicroBatch], skips: Skips) -> Iterator[MicroBa
     """
     try:
         for records in stream:
-            yield _without(records, skips) if skips else records
+            yield _drop_ranges(records, skips) if skips else records
     finally:
         close_stream(stream)
 
 
-def _without(records: MicroBatch, skips: Skips) -> MicroBatch:
+def _drop_ranges(records: MicroBatch, skips: Skips) -> MicroBatch:
     dropped = np.zeros(records.end - records.begin, np.bool_)
     for number, (partition, begin) in enumerate(
         zip(records.partitions, records.offsets, strict=True)
@@ -54,7 +54,9 @@ def _without(records: MicroBatch, skips: Skips) -> MicroBatch:
         # A delayed label has the time of its arrival, but is skipped together with its record.
         is_delayed = SHOWN_AT in records.columns.schema.names
         times = (
-            column_of(records.columns, SHOWN_AT) if is_delayed else replaced(records.event_ts_us)
+            delay_column(records.columns, SHOWN_AT)
+            if is_delayed
+            else replace_bad_times(records.event_ts_us)
         )
         dropped[records.places[(first <= times) & (times < last)] - records.begin] = True
     if not dropped.any():
@@ -63,7 +65,7 @@ def _without(records: MicroBatch, skips: Skips) -> MicroBatch:
     return replace(
         records,
         places=records.places[kept],
-        columns=where(records.columns, kept),
+        columns=filter_rows(records.columns, kept),
         event_ts_us=records.event_ts_us[kept],
         slates=records.slates_at(kept),
         invalid_records=[

@@ -12,7 +12,7 @@ import numpy as np
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import close_stream
 from trilith.model.features.slates import SLATE_REACH, slate_starts
-from trilith.worker.stream.micro_batch import joined
+from trilith.worker.stream.micro_batch import concat_micro_batches
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def with_slates(
+def identify_slates(
     pieces: Iterator[MicroBatch | None], keys_of: SlateKeys
 ) -> Iterator[MicroBatch | None]:
     """Yield the same records with their slates identified, in chunks that do not split any slate.
@@ -37,11 +37,11 @@ def with_slates(
     back.
     """
     held: MicroBatch | None = None
-    complete = partial(_complete, keys_of=keys_of, on_split=cache(_warn_of_split))
+    complete = partial(_yield_complete_slates, keys_of=keys_of, on_split=cache(_warn_of_split))
     try:
         for piece in pieces:
             if piece is not None:
-                held = piece if held is None else joined([held, piece])
+                held = piece if held is None else concat_micro_batches([held, piece])
             if held is not None:
                 held = yield from complete(held, flush=piece is None)
             if piece is None:
@@ -56,7 +56,7 @@ def with_slates(
         yield from complete(held, flush=True)
 
 
-def cuts_of(piece: MicroBatch) -> I64:
+def slate_boundaries(piece: MicroBatch) -> I64:
     """Return the ascending stream positions, including both ends, that do not fall inside a slate."""
     places = np.arange(piece.begin, piece.end + 1)
     if piece.slates is None:
@@ -67,7 +67,7 @@ def cuts_of(piece: MicroBatch) -> I64:
     return cuts
 
 
-def _complete(
+def _yield_complete_slates(
     held: MicroBatch, *, keys_of: SlateKeys, on_split: Callable[[], None], flush: bool
 ) -> Generator[MicroBatch, None, MicroBatch | None]:
     """Yield the buffered records whose slates are complete, and return the remaining records."""
@@ -75,7 +75,7 @@ def _complete(
     keys = keys_of(held.columns) if held.begin < known else np.empty(0, np.uint64)
     while held.begin < known:
         found = replace(held, slates=slate_starts(keys, held.places))
-        cuts = cuts_of(found)
+        cuts = slate_boundaries(found)
         too_long = np.flatnonzero(
             (np.diff(cuts) > SLATE_REACH) & (cuts[:-1] + SLATE_REACH <= known)
         )

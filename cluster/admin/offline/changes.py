@@ -11,7 +11,7 @@ from trilith.base.errors import SpecError, StoreUnavailableError
 from trilith.cluster.coordinator.reports import PruneReport, ReshardReport
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.inventory import names_of
+from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.lease import acquire_lease, current_holder
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.manifest import encode_manifest
@@ -46,12 +46,12 @@ _PARTS_OF_A_COPY = (IDENTITY, LOCK, f"{LEASES}/", f"{BLOCKS}/", f"{BASES}/", f"{
 
 
 @contextmanager
-def store_lease(location: Location, command: str, *, above: int = 0) -> Iterator[Lease]:
+def hold_lease(location: Location, command: str, *, above: int = 0) -> Iterator[Lease]:
     """Acquire the write lease of a checkpoint store, with a fencing token greater than `above`.
 
     Raises StoreInUseError if another process holds the lease, or StoreUnavailableError.
     """
-    holder = LeaseHolder.of_this_process(f"ps-admin {command}")
+    holder = LeaseHolder.for_this_process(f"ps-admin {command}")
     with acquire_lease(
         location, holder, clock=SystemClock(), lease_s=_LEASE_S, above=above
     ) as lease:
@@ -67,7 +67,7 @@ def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Cloc
         with ExitStack() as lease:
             above, first = catalog.newest_cursor().generation, tuple[Cursor, ...]()
             try:
-                lease.enter_context(store_lease(location, "prune", above=above))
+                lease.enter_context(hold_lease(location, "prune", above=above))
             except StoreUnavailableError:
                 if current_holder(location, clock.now_us()) is not None:
                     raise  # a running job may need any checkpoint
@@ -75,7 +75,7 @@ def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Cloc
                 planned = prune_store(catalog, limits, now_us=clock.now_us(), dry_run=True)
                 first = planned.checkpoints[:_MANIFESTS_PER_LEASE]
                 location.delete([manifest_name(at) for at in first])
-                lease.enter_context(store_lease(location, "prune", above=above))
+                lease.enter_context(hold_lease(location, "prune", above=above))
             plan = prune_store(catalog, limits, now_us=clock.now_us())
             plan = replace(plan, checkpoints=(*first, *plan.checkpoints))
     return PruneReport(
@@ -111,7 +111,7 @@ def reshard(
     if dry_run:
         at = Cursor(newest.epoch + 1, newest.generation + 1)
         return _reshard_report(newest_intact(), shards, at, 0.0, dry_run=True)
-    with store_lease(location, "reshard", above=newest.generation) as lease:  # 1
+    with hold_lease(location, "reshard", above=newest.generation) as lease:  # 1
         manifest = newest_intact()
         at = Cursor(CheckpointCatalog(location).newest_cursor().epoch + 1, lease.fencing_token)
 
@@ -152,10 +152,10 @@ def export(
     destination is inside a store or is not empty, or StoreError.
     """
     _check_destination(source, destination)
-    names = names_of(manifest)
+    names = manifest_file_names(manifest)
     sizes = source.sizes(names)
     total, done = sum(sizes.values()), 0
-    with store_lease(destination, "snapshot export", above=manifest.at.generation) as lease:  # 1
+    with hold_lease(destination, "snapshot export", above=manifest.at.generation) as lease:  # 1
         for name in names:  # 2
             with destination.writer(name) as out:
                 for offset in range(0, sizes[name], _PIECE_BYTES):

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
-from trilith.cluster.admin.offline.parquet_export import file_names
+from trilith.cluster.admin.offline.parquet_export import table_file_names
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.checkpoint import Checkpoint
 from trilith.job.planner import configure
-from trilith.job.schema.compatibility import require
+from trilith.job.schema.compatibility import require_compatible
 from trilith.model.columns.canonical import canonical_text
 from trilith.model.errors import ModelError
 from trilith.model.graph import GraphInputs
@@ -36,30 +36,30 @@ if TYPE_CHECKING:
 _ASSETS = Path(__file__).with_name("assets")
 
 
-def onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[str, bytes]:
+def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[str, bytes]:
     """Return the contents of the ONNX export's files by name. Raises SpecError or StoreError."""
     try:
         loaded = load_job(job)
-        require(loaded.document, "ONNX export")
+        require_compatible(loaded.document, "ONNX export")
         # Damaged files are reported later, when the rows are read.
         checkpoint = Checkpoint.of(configure(loaded), location, manifest, lambda _: None)
         dense = checkpoint.read_replica(SystemClock(), buckets=NO_BUCKETS).read({}).dense
-        plan, model = checkpoint.spec, Pipeline.of(checkpoint.spec.make_model())
-        given = GraphInputs.of(plan.examples.features.layout, model.row_width, dense)
-        found = model.loss.graph(model.graph(given))
-        graph = found.graph.serialized("predictions", found, len(plan.examples.answers))
+        plan, model = checkpoint.spec, Pipeline.from_model(checkpoint.spec.make_model())
+        given = GraphInputs.from_layout(plan.examples.features.layout, model.row_width, dense)
+        found = model.loss.to_onnx(model.to_onnx(given))
+        graph = found.graph.serialize("predictions", found, len(plan.examples.output_names))
     except (JobFileError, ModelError) as error:
         raise SpecError(str(error)) from error
     return {
         "model.onnx": graph,
         "inputs.json": json.dumps(
-            _inputs(plan, model.row_width, file_names(manifest)), indent=2
+            _describe_inputs(plan, model.row_width, table_file_names(manifest)), indent=2
         ).encode(),
         **{name: (_ASSETS / name).read_bytes() for name in ("score.py", "features.py")},
     }
 
 
-def _pair_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
+def _describe_pair_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
     members = [
         [member._asdict() | {"salt": getattr(member, "salt", None)} for member in key]
         for key in ((), *pairs.counted)
@@ -74,23 +74,25 @@ def _pair_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
     }
 
 
-def _inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict[str, Any]:
+def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict[str, Any]:
     spec, shard = plan.examples.features, plan.shards[0]
     for table in spec.tables.keys() - files.keys():
         raise SpecError(
             f"the checkpoint has no table {table}; give --job the job file that trained this checkpoint"
         )
     return {
-        "predictions": plan.examples.answers,
+        "predictions": plan.examples.output_names,
         "width": width,
         "ids": {
-            feature.name: {"kind": feature.kind, **feature.identity(), **asdict(field)}
-            for feature, field in zip(spec.with_fids, spec.layout.fields, strict=True)
+            feature.name: {"kind": feature.kind, **feature.identity_settings(), **asdict(field)}
+            for feature, field in zip(spec.fid_features, spec.layout.fields, strict=True)
         },
         "numbers": {
-            feature.name: {"kind": feature.kind, **feature.identity()} for feature in spec.dense
+            feature.name: {"kind": feature.kind, **feature.identity_settings()}
+            for feature in spec.dense
         },
-        "pairs": spec.pairs and _pair_keys(spec.pairs, files[spec.pairs.table]),
+        "pairs": spec.pair_counts
+        and _describe_pair_keys(spec.pair_counts, files[spec.pair_counts.table]),
         "held": spec.held,
         "computed": [feature.name for feature in spec.computed],
         "missing": [*map(canonical_text, spec.missing.texts)],

@@ -25,9 +25,14 @@ from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
 from trilith.ps.state.counters import decode_counters
 from trilith.ps.state.label_counts import PAIRS
-from trilith.ps.state.names import name_tables_in, stored_names
+from trilith.ps.state.names import filter_name_tables, read_checkpoint_names
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
-from trilith.ps.store.inspection import alive_rows, counter_tables, embedding_tables, readable_state
+from trilith.ps.store.inspection import (
+    counter_tables,
+    embedding_tables,
+    inspectable_state,
+    unexpired_mask,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -62,7 +67,7 @@ _ABOUT = (
 )
 
 
-def _sink(out: FileWriter) -> IO[Any]:
+def _as_binary_file(out: FileWriter) -> IO[Any]:
     return cast("IO[Any]", _Sink(out))
 
 
@@ -98,14 +103,14 @@ def export_parquet(
             f"{destination.url} is not empty: it has {there[0].name}; give a new folder"
         )
     reader = CheckpointReader(source, manifest)
-    files = file_names(manifest)
-    read = [*files, *readable_state(manifest)]
+    files = table_file_names(manifest)
+    read = [*files, *inspectable_state(manifest)]
     counts = dict.fromkeys(files, 0)
     with ExitStack() as stack:
         writers = {
             table: stack.enter_context(
                 pq.ParquetWriter(
-                    _sink(stack.enter_context(destination.writer(file))),
+                    _as_binary_file(stack.enter_context(destination.writer(file))),
                     _schema(manifest.description.tables[table].width),
                 )
             )
@@ -114,21 +119,21 @@ def export_parquet(
         counted_file = _StatisticsFile(manifest, destination, stack)
         windows = list(bucket_windows(3 * reader.size_bytes(), memory_bytes))
         for done, window in enumerate(windows, start=1):
-            tables = reader.rows(*window, read)
-            names = {name: tables.pop(name) for name in name_tables_in(tables)}
+            tables = reader.read_rows(*window, read)
+            names = {name: tables.pop(name) for name in filter_name_tables(tables)}
             for table, rule in counter_tables(manifest).items():
                 if (rows := tables.pop(table, None)) is not None:
-                    counted_file.write(rule, rows, _alive(reader, manifest, table, rows), names)
+                    counted_file.write(rule, rows, _unexpired(reader, manifest, table, rows), names)
             for table, rows in tables.items():
-                alive = _alive(reader, manifest, table, rows)
+                alive = _unexpired(reader, manifest, table, rows)
                 counts[table] += int(alive.sum())
                 if alive.any():
-                    writers[table].write_batch(_rows(manifest, table, rows, alive, names))
+                    writers[table].write_batch(_rows_to_batch(manifest, table, rows, alive, names))
             on_progress(done, len(windows))
     _write_dense(reader, destination)
     for name, content in (beside or {}).items():
         destination.write(name, [content])
-    description = _description(manifest, files, counts)
+    description = _export_metadata(manifest, files, counts)
     destination.write(DESCRIPTION, [json.dumps(description, indent=2).encode()])
     written = destination.list()
     return len(written), sum(info.size for info in written)
@@ -159,9 +164,9 @@ class _StatisticsFile:
             "slot": pa.array(slots.astype(np.uint16)),
             "feature": pa.array([titles.get(slot) for slot in slots.tolist()], pa.string()),
             "id": pa.array((fids & np.uint64(_IDENTITY_MASK)).astype(np.int64)),
-            "name": pa.array(stored_names(fids, names), pa.string()),
-            "first_seen": _instants(found.first_s),
-            **{f"last_{name}": _instants(seconds) for name, seconds in last.items()},
+            "name": pa.array(read_checkpoint_names(fids, names), pa.string()),
+            "first_seen": _timestamp_array(found.first_s),
+            **{f"last_{name}": _timestamp_array(seconds) for name, seconds in last.items()},
         }
         for window, window_s in enumerate(found.windows_s):
             for outcome, name in enumerate(found.outcomes):
@@ -172,16 +177,16 @@ class _StatisticsFile:
                 columns[column] = pa.array(found.means[:, window, number])
         batch = pa.RecordBatch.from_pydict(columns)
         if self._writer is None:
-            sink = _sink(self._stack.enter_context(self._destination.writer(_COUNTED)))
+            sink = _as_binary_file(self._stack.enter_context(self._destination.writer(_COUNTED)))
             self._writer = self._stack.enter_context(pq.ParquetWriter(sink, batch.schema))
         self._writer.write_batch(batch)
 
 
-def _instants(seconds: I64) -> Any:
+def _timestamp_array(seconds: I64) -> Any:
     return pa.array(seconds, pa.timestamp("s", "UTC"), mask=seconds < 0)
 
 
-def file_names(manifest: Manifest) -> dict[str, str]:
+def table_file_names(manifest: Manifest) -> dict[str, str]:
     """Return a file name for each table, adding a number if two names would collide."""
     files: dict[str, str] = {}
     pairs = [PAIRS] if PAIRS in manifest.description.tables else []
@@ -205,17 +210,17 @@ def _schema(width: int) -> pa.Schema:
     return pa.schema(columns)
 
 
-def _alive(reader: CheckpointReader, manifest: Manifest, table: str, rows: TableDelta) -> Bool:
+def _unexpired(reader: CheckpointReader, manifest: Manifest, table: str, rows: TableDelta) -> Bool:
     alive = np.ones(rows.fids.size, np.bool_)
     slots = rows.fids >> np.uint64(_SLOT_BITS)
     for slot in manifest.description.tables[table].slots:
         own = slots == slot
         if own.any():
-            alive[own] = alive_rows(reader, manifest, table, slot, rows)[own]
+            alive[own] = unexpired_mask(reader, manifest, table, slot, rows)[own]
     return alive
 
 
-def _rows(
+def _rows_to_batch(
     manifest: Manifest, table: str, rows: TableDelta, alive: Bool, names: Mapping[str, TableDelta]
 ) -> pa.RecordBatch:
     width = manifest.description.tables[table].width
@@ -233,7 +238,7 @@ def _rows(
         pa.array(slots.astype(np.uint16)),
         pa.DictionaryArray.from_arrays(pa.array(codes.reshape(-1).astype(np.int32)), named),
         pa.array((fids & np.uint64(_IDENTITY_MASK)).astype(np.int64)),
-        pa.array(stored_names(fids, names), pa.string()),
+        pa.array(read_checkpoint_names(fids, names), pa.string()),
         seconds.cast(pa.timestamp("s", "UTC")),
         pa.FixedSizeListArray.from_arrays(weights, width),
     ]
@@ -250,10 +255,10 @@ def _write_dense(reader: CheckpointReader, destination: Location) -> None:
         ),
     }
     with destination.writer(_DENSE) as out:
-        pq.write_table(pa.table(columns), _sink(out))
+        pq.write_table(pa.table(columns), _as_binary_file(out))
 
 
-def _description(
+def _export_metadata(
     manifest: Manifest, files: dict[str, str], counts: dict[str, int]
 ) -> dict[str, Any]:
     described = manifest.description

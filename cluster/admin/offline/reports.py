@@ -68,7 +68,7 @@ class SnapshotDeletion:
     epoch: int | None
 
 
-def verify_report(found: verify.StoreVerification) -> VerifyReport:
+def build_verify_report(found: verify.StoreVerification) -> VerifyReport:
     newest = found.newest_intact
     faults = {problem.name: problem.fault for problem in found.problems}
     for state in found.checkpoints:

@@ -10,10 +10,10 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError
 from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion
-from trilith.cluster.coordinator.reports import checkpoint_of
-from trilith.ps.features import fid_of, slot_of
+from trilith.cluster.coordinator.reports import summarize_checkpoint
+from trilith.ps.features import resolve_fid, resolve_slot
 from trilith.ps.store.catalog import CheckpointCatalog, check_is_store, find_manifest
-from trilith.ps.store.lease_record import lease_in_force, newest_lease, read_leases
+from trilith.ps.store.lease_record import active_lease, newest_lease, read_leases
 from trilith.ps.store.location import DEADLINE_S, Location
 from trilith.ps.store.names import LAST_GOOD, is_snapshot_name
 from trilith.ps.store.opening import open_location
@@ -52,29 +52,29 @@ class OfflineStore:
     deadline_s: float = DEADLINE_S
 
     @classmethod
-    def at(cls, url: str, *, deadline_s: float | None = None) -> Self:
+    def open(cls, url: str, *, deadline_s: float | None = None) -> Self:
         """Open the store at a URL or path. `deadline_s` limits each request, except to a local folder."""
         wanted_s = DEADLINE_S if deadline_s is None else deadline_s
         return cls(open_location(url, deadline_s=wanted_s), SystemClock(), wanted_s)
 
     def admin_address(self) -> str | None:
         """Return the admin address of the job that has locked the store, or None if no job is reachable."""
-        lease = lease_in_force(self.location, self.clock.now_us())
-        return None if lease is None or _is_out_of_reach(lease.holder) else lease.holder.admin
+        lease = active_lease(self.location, self.clock.now_us())
+        return None if lease is None or _is_unreachable(lease.holder) else lease.holder.admin
 
-    def succession(self) -> str | None:
+    def restart_message(self) -> str | None:
         """Return a status message if the job's coordinator is being restarted, else None."""
         _, newest = newest_lease(self.location)
-        may_connect = newest is not None and not _is_out_of_reach(newest.holder)
-        return _succession(newest, self.clock.now_us(), may_connect=may_connect)
+        may_connect = newest is not None and not _is_unreachable(newest.holder)
+        return _wait_message(newest, self.clock.now_us(), may_connect=may_connect)
 
-    def why_unreachable(self) -> str:
+    def unreachable_reason(self) -> str:
         """Return a message that explains why no job is reachable and what to do."""
         url = self.location.url
-        change = self.succession()
+        change = self.restart_message()
         if change is not None:
             return f"{change}; try again, or run the command that started the job, which attaches to it"
-        lease = lease_in_force(self.location, self.clock.now_us())
+        lease = active_lease(self.location, self.clock.now_us())
         if lease is not None and lease.holder.admin is not None:
             return (
                 f"{lease.holder} is using store {url}, but its admin service is reachable on that "
@@ -89,20 +89,22 @@ class OfflineStore:
         leases = read_leases(self.location)
         if not leases:
             return (
-                f"no job runs on {url}, which is not a store: {self.location.why_empty()}. Give "
+                f"no job runs on {url}, which is not a store: {self.location.empty_reason()}. Give "
                 "--target the store of a job, or HOST:PORT of a running job"
             )
         last = leases[-1]
         idle_s = max(self.clock.now_us() - last.renewed_us, 0) / _US
         return (
             f"no job runs on store {url}; it was last used by {last.holder.who} (process "
-            f"{last.holder.pid} on {last.holder.host}), {_ago(idle_s)} ago. To start a job from it, run "
+            f"{last.holder.pid} on {last.holder.host}), {_format_age(idle_s)} ago. To start a job from it, run "
             "trilith train JOB.yaml"
         )
 
     def checkpoints(self) -> list[Checkpoint]:
         check_is_store(self.location)
-        return [checkpoint_of(info) for info in CheckpointCatalog(self.location).checkpoints()]
+        return [
+            summarize_checkpoint(info) for info in CheckpointCatalog(self.location).checkpoints()
+        ]
 
     def manifest(self, which: str | None) -> Manifest:
         return find_manifest(self.location, which)
@@ -113,13 +115,13 @@ class OfflineStore:
         Raises NoCheckpointError, StoreUnavailableError, or CorruptFileError if the selected manifest is
         damaged.
         """
-        from trilith.cluster.admin.offline.reports import verify_report
-        from trilith.ps.store.verify import verify
+        from trilith.cluster.admin.offline.reports import build_verify_report
+        from trilith.ps.store.verify import verify_store
 
         check_is_store(self.location)
         only = None if which is None else CheckpointCatalog(self.location).find(which)
-        on_bytes = _in_percent("verifying", on_progress)
-        return verify_report(verify(self.location, only=only, on_progress=on_bytes))
+        on_bytes = _percent_reporter("verifying", on_progress)
+        return build_verify_report(verify_store(self.location, only=only, on_progress=on_bytes))
 
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None, *, at: str | None
@@ -129,7 +131,7 @@ class OfflineStore:
 
         manifest = self.manifest(at)
         if feature is not None:
-            fid, table = fid_of(manifest.description.features, feature, fid, table)
+            fid, table = resolve_fid(manifest.description.features, feature, fid, table)
         return inspect_fid(self.location, manifest, fid, table)
 
     def inspect_slot(
@@ -146,7 +148,7 @@ class OfflineStore:
 
         manifest = self.manifest(at)
         if isinstance(slot, str):
-            slot, table = slot_of(manifest.description.features, slot, table)
+            slot, table = resolve_slot(manifest.description.features, slot, table)
         return inspect_slot(self.location, manifest, slot, table, rows=rows, order=order)
 
     def count_expired(self) -> dict[str, int]:
@@ -162,7 +164,7 @@ class OfflineStore:
             self.location,
             self.manifest(before),
             self.manifest(after),
-            on_progress=_in_percent("comparing", on_progress),
+            on_progress=_percent_reporter("comparing", on_progress),
         )
 
     def prune(
@@ -196,12 +198,12 @@ class OfflineStore:
                 f"and not {LAST_GOOD}, which is reserved for the guard"
             )
         catalog = CheckpointCatalog(self.location)
-        chosen = catalog.newest_intact() if which is None else catalog.named(which)
+        chosen = catalog.newest_intact() if which is None else catalog.read_named(which)
         if chosen is None:
             raise NoCheckpointError(f"store {self.location.url} has no checkpoint to name yet")
         create_snapshot(catalog, name, chosen.at, now_us=self.clock.now_us())
         return next(
-            checkpoint_of(checkpoint, name)
+            summarize_checkpoint(checkpoint, name)
             for checkpoint in catalog.checkpoints()
             if checkpoint.at == chosen.at
         )
@@ -214,7 +216,7 @@ class OfflineStore:
         from trilith.ps.store.snapshots import delete_snapshot
 
         check_is_store(self.location)
-        pinned = CheckpointCatalog(self.location).survey().pins.get(name)
+        pinned = CheckpointCatalog(self.location).take_inventory().pins.get(name)
         delete_snapshot(self.location, name, dry_run=dry_run)
         return SnapshotDeletion(dry_run, name, None if pinned is None else pinned.epoch)
 
@@ -229,7 +231,7 @@ class OfflineStore:
             shards,
             dry_run=dry_run,
             clock=self.clock,
-            on_progress=_in_percent("writing", on_progress),
+            on_progress=_percent_reporter("writing", on_progress),
         )
 
     def export(self, which: str, destination: str, *, on_progress: OnProgress) -> ExportReport:
@@ -237,9 +239,12 @@ class OfflineStore:
         from trilith.cluster.admin.offline.changes import export
 
         manifest = self.manifest(which)
-        copy = type(self).at(destination, deadline_s=self.deadline_s)
+        copy = type(self).open(destination, deadline_s=self.deadline_s)
         files, n_bytes = export(
-            self.location, manifest, copy.location, on_progress=_in_percent("copying", on_progress)
+            self.location,
+            manifest,
+            copy.location,
+            on_progress=_percent_reporter("copying", on_progress),
         )
         verified = copy.verify(None, on_progress=on_progress)
         for damaged in verified.damaged:
@@ -262,15 +267,15 @@ class OfflineStore:
         manifest = self.manifest(which)
         beside = None
         if job is not None:
-            from trilith.cluster.admin.offline.onnx_export import onnx_files
+            from trilith.cluster.admin.offline.onnx_export import build_onnx_files
 
-            beside = onnx_files(job, self.location, manifest)
+            beside = build_onnx_files(job, self.location, manifest)
         folder = open_location(destination, deadline_s=self.deadline_s)
         files, n_bytes = export_parquet(
             self.location,
             manifest,
             folder,
-            on_progress=_in_percent("writing", on_progress),
+            on_progress=_percent_reporter("writing", on_progress),
             beside=beside,
         )
         return ExportReport(
@@ -283,51 +288,51 @@ class OfflineStore:
         )
 
 
-def _in_percent(what: str, on_progress: OnProgress) -> Callable[[int, int], None]:
+def _percent_reporter(what: str, on_progress: OnProgress) -> Callable[[int, int], None]:
     def on_bytes(done: int, total: int) -> None:
         on_progress(f"{what}, {done / max(total, 1):.0%}")
 
     return on_bytes
 
 
-def _is_out_of_reach(holder: LeaseHolder) -> bool:
+def _is_unreachable(holder: LeaseHolder) -> bool:
     if holder.admin is None or holder.is_on_this_kernel():
         return False
     return is_loopback(host_of(holder.admin)) and holder.host != socket.gethostname()
 
 
-def _ago(seconds: float) -> str:
+def _format_age(seconds: float) -> str:
     for unit, length_s in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
         if seconds >= 2 * length_s:
             return f"{seconds / length_s:.0f} {unit}"
     return "a second" if round(seconds) == 1 else f"{seconds:.0f} seconds"
 
 
-def _succession(record: LeaseRecord | None, now_us: int, *, may_connect: bool) -> str | None:
+def _wait_message(record: LeaseRecord | None, now_us: int, *, may_connect: bool) -> str | None:
     """Return a progress message if the store's lock shows that a coordinator may soon be back, else None.
 
     Coordinators are not replaced in single-process jobs, after a clean exit, or once the lock has expired.
     `may_connect` allows probing the admin service of a coordinator on another machine.
     """
-    if record is None or record.released or not record.holder.is_replaced:
+    if record is None or record.released or not record.holder.is_replaced_on_failure:
         return None
     holder, job = record.holder, record.holder.who
     process = f"process {holder.pid} on {holder.host}"
     if now_us >= record.renewed_us + record.lease_us:
         return None
-    if not record.is_in_force(now_us):
+    if not record.is_valid(now_us):
         return (
             f"the coordinator of {job} has died ({process}); Ray restarts it if its head node is up"
         )
     if holder.admin is None:
         is_new = now_us < record.taken_us + _STARTS_S * 1e6
         return f"the coordinator of {job} is starting ({process})" if is_new else None
-    if holder.is_running() is None and may_connect and not _answers(record):
+    if holder.is_running() is None and may_connect and not _accepts_connections(record):
         return f"the coordinator of {job} does not respond ({process}); it may be slow, cut off or restarting"
     return None
 
 
-def _answers(record: LeaseRecord) -> bool:
+def _accepts_connections(record: LeaseRecord) -> bool:
     admin = record.holder.admin or ""
     try:
         socket.create_connection(

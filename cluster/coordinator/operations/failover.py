@@ -52,15 +52,15 @@ def fail_over(
 
 
 def check_shard(job: CoordinatorContext, shard: int) -> None:
-    if not 0 <= shard < job.shards:
-        raise SpecError(f"there is no shard {shard}; the job has shards 0 to {job.shards - 1}")
+    if not 0 <= shard < job.shard_count:
+        raise SpecError(f"there is no shard {shard}; the job has shards 0 to {job.shard_count - 1}")
 
 
 def _replace(coordinator: Coordinator, shard: int, requested: WaitReporter) -> FailoverReport:
     job = coordinator.job
     began_s = job.clock.monotonic_s()
-    before = job.leaders.of(shard)
-    if not _let_catch_up(coordinator, shard, requested):  # 1
+    before = job.leaders.leader_of(shard)
+    if not _wait_for_standby(coordinator, shard, requested):  # 1
         if job.plan.store is None:
             raise NoStoreError(
                 f"failover of shard {shard}, which has no standby that has caught up,"
@@ -71,27 +71,29 @@ def _replace(coordinator: Coordinator, shard: int, requested: WaitReporter) -> F
             raise
         except PsError as error:
             job.notify(f"failover of shard {shard}: {error}; continuing without a newer checkpoint")
-    requested.changes()
-    coordinator.leadership.ensure(shard, avoid=None if before is None else before.process)  # 3
-    led, left_s = job.leaders.of(shard), coordinator.leadership.countdown(_LED_S)
-    while led is None or led is before or coordinator.leadership.is_at(shard):
+    requested.mark_uncancelable()
+    coordinator.leadership.ensure_leader(
+        shard, avoid=None if before is None else before.process
+    )  # 3
+    led, left_s = job.leaders.leader_of(shard), coordinator.leadership.make_stall_timer(_LED_S)
+    while led is None or led is before or coordinator.leadership.is_electing(shard):
         if not left_s() or job.lifecycle.stopped.is_set():
             why = coordinator.leadership.errors.get(shard, "no process has responded")
             raise JobBusyError(f"failover of shard {shard}: the shard has no leader yet: {why}")
-        requested.waits_for(f"another process to lead shard {shard}")
+        requested.report_waiting(f"another process to lead shard {shard}")
         job.lifecycle.stopped.wait(_POLL_S)
-        led = job.leaders.of(shard)
+        led = job.leaders.leader_of(shard)
     return FailoverReport(
         shard=shard,
         source="store" if coordinator.leadership.sources.get(shard) == "store" else "standby",
         generation=led.leader.generation,
         epoch=job.epochs.newest,
-        positions=_oldest(coordinator),
+        positions=_resume_positions(coordinator),
         seconds=job.clock.monotonic_s() - began_s,
     )
 
 
-def _let_catch_up(coordinator: Coordinator, shard: int, requested: WaitReporter) -> bool:
+def _wait_for_standby(coordinator: Coordinator, shard: int, requested: WaitReporter) -> bool:
     """Wait briefly for a standby to reach the newest model version, and return whether one did."""
     job = coordinator.job
     epoch = coordinator.checkpoints.seal()
@@ -103,18 +105,18 @@ def _let_catch_up(coordinator: Coordinator, shard: int, requested: WaitReporter)
             return True
         if not standbys:
             return False
-        requested.waits_for(f"the standby of shard {shard} to catch up")
+        requested.report_waiting(f"the standby of shard {shard} to catch up")
         if job.lifecycle.stopped.wait(_POLL_S):
             return False
     return False
 
 
-def _oldest(coordinator: Coordinator) -> Positions:
+def _resume_positions(coordinator: Coordinator) -> Positions:
     """Return the offset at which each partition resumes, which is the lowest offset among the shards."""
     job = coordinator.job
-    answers = job.fanout.each(
+    answers = job.fanout.call_all(
         "report where it resumes",
-        job.leaders.all(),
+        job.leaders.by_shard(),
         lambda _, led: led.instance.port.hello(),
         _CALL_TIMEOUT_S,
     )

@@ -25,15 +25,19 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import FileMissingError, NoCheckpointError, PsError, fault_of
+from trilith.base.errors import FileMissingError, NoCheckpointError, PsError, error_signature
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.context import Hold
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.cluster.coordinator.operations.rollback import roll_back
-from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S, commit_present, pin
+from trilith.cluster.coordinator.operations.snapshot import (
+    PAUSE_WORKERS_S,
+    commit_current,
+    pin_checkpoint,
+)
 from trilith.cluster.coordinator.operations.webhook import Webhook
-from trilith.cluster.coordinator.pace import beat_s, review_s
-from trilith.cluster.coordinator.reports import GuardStatus, first_reasons
+from trilith.cluster.coordinator.pace import heartbeat_s, review_interval_s
+from trilith.cluster.coordinator.reports import GuardStatus, summarize_reasons
 from trilith.cluster.coordinator.skip_ranges import skips_since
 from trilith.ingest.errors import WorkerError
 from trilith.ps.store.names import GUARD, LAST_GOOD
@@ -65,50 +69,54 @@ _MOST_LATER = 4
 
 
 class PublishingGuard:
-    """Blocks model updates while the data is anomalous. Only status() and release() are thread-safe."""
+    """Blocks model updates while the data is anomalous. Only status() and release_hold() are thread-safe."""
 
     def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
         """Load the anomaly guard's saved state. Call this before replicas start. Raises StoreError."""
         self._coordinator, self._job, self._plan = coordinator, coordinator.job, plan
         job_plan = coordinator.plan
-        columns = ObservedColumns.of(job_plan.examples.features.layout, job_plan.train.metrics)
+        columns = ObservedColumns.from_layout(
+            job_plan.examples.features.layout, job_plan.train.metrics
+        )
         self._guard = Guard(columns, plan)
         self._windows = GuardWindows(columns, plan.window_s)
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
         self._is_released = threading.Event()
-        self._latest = -1
+        self._latest_window = -1
         # The first window whose impressions were all served after the last hold.
         self._served_from = 0
-        # _good is the newest checkpoint from before the latest good window. _later lists the checkpoints
+        # _good_checkpoint is the newest checkpoint from before the latest good window. _later_checkpoints lists the checkpoints
         # since, each with the window of its newest example.
         newest = self._job.store.newest
-        self._good = newest.at if newest is not None and newest.holds_all_shards else None
-        self._later: deque[tuple[int, Cursor]] = deque()
+        self._good_checkpoint = (
+            newest.at if newest is not None and newest.holds_all_shards else None
+        )
+        self._later_checkpoints: deque[tuple[int, Cursor]] = deque()
         # Whether this hold has rolled back. It then ends with the next good window.
-        self._has_gone_back = False
+        self._has_rolled_back = False
         self._polled_s = self._job.clock.monotonic_s()
         self._saved_s: float | None = None
         self._reported: set[str] = set()
-        self._rolled_back = coordinator.rolled_back
-        self._restore()
+        self._last_rollback = coordinator.rolled_back
+        self._restore_baseline()
 
     def status(self) -> GuardStatus:
         hold = self._job.publishing.hold
         if hold is not None:
             epoch = 0 if hold.checkpoint is None else self._served_epoch()
             return GuardStatus("holding", hold.reasons, hold.since_us, epoch)
-        return GuardStatus("watching" if self._guard.is_ready(self._latest) else "learning")
+        return GuardStatus("watching" if self._guard.is_ready(self._latest_window) else "learning")
 
     def run(self) -> None:
         """Check the training data for anomalies until the job stops."""
         job = self._job
-        while not job.lifecycle.stopped.wait(max(_POLL_S, review_s(job.fleet.workers))):
+        while not job.lifecycle.stopped.wait(max(_POLL_S, review_interval_s(job.fleet.workers))):
             try:
                 self.step()
             except (PsError, WorkerError) as error:
                 is_over = job.lifecycle.stopped.is_set() or job.lifecycle.stop_if_replaced(error)
                 if not is_over:
-                    self._warn(str(error))
+                    self._warn_once(str(error))
         if self._webhook is not None:
             self._webhook.close(_CLOSE_S)
 
@@ -117,31 +125,31 @@ class PublishingGuard:
         if self._is_released.is_set():
             self._is_released.clear()
             if self._job.publishing.hold is not None:
-                self._guard.accept()
-                self._release("an operator resumed it")
-        live = self._take_in()
+                self._guard.accept_as_normal()
+                self._release_hold("an operator resumed it")
+        live = self._collect_worker_statistics()
         self._record_checkpoint()
-        for number, seen in self._windows.closed(live):
-            self._guard.close(number, self._relevant(number, seen))
-            self._latest = number
+        for number, seen in self._windows.take_closed_windows(live):
+            self._guard.close_window(number, self._filter_observation(number, seen))
+            self._latest_window = number
             # Decide after each window, because good windows may follow a bad one in the same step.
             if self._job.publishing.hold is not None:
-                self._go_on()
+                self._handle_ongoing_hold()
             elif self._guard.alarms:
-                self._hold()
+                self._hold_publishing()
             else:
-                self._record_good(number)
-                self._save()
-        opened = self._windows.open(live)
+                self._mark_last_good(number)
+                self._save_baseline()
+        opened = self._windows.current_window(live)
         if opened is not None:
             number, seen, passed = opened
-            self._guard.look(number, self._relevant(number, seen), passed)
+            self._guard.check_window(number, self._filter_observation(number, seen), passed)
         if self._guard.alarms and self._job.publishing.hold is None:
-            self._hold()
+            self._hold_publishing()
         else:
-            self._revert()  # the store may have failed at the alarm
+            self._pin_last_good()  # the store may have failed at the alarm
 
-    def release(self) -> None:
+    def release_hold(self) -> None:
         """Resume publishing within a second, and accept the data from now on as normal."""
         self._is_released.set()
 
@@ -151,112 +159,117 @@ class PublishingGuard:
         wanted = {**job.publishing.others, job.plan.name: at}
         obeyed = [
             model.checkpoint is not None and model.checkpoint == wanted.get(model.name)
-            for replica in job.members.replicas(HEARD_WITHIN_S)
+            for replica in job.members.replica_heartbeats(HEARD_WITHIN_S)
             for model in replica.models.models
             if replica.status.ready and model.name in (job.plan.name, replica.models.live)
         ]
         return at.epoch if at is not None and obeyed and all(obeyed) else 0
 
-    def _relevant(self, number: int, seen: Observation) -> Observation:
+    def _filter_observation(self, number: int, seen: Observation) -> Observation:
         """Drop a window's served predictions unless they come from the model that is being published."""
         is_current = self._job.publishing.hold is None and number >= self._served_from
         return seen if is_current else seen.without_served()
 
-    def _take_in(self) -> dict[Hashable, WorkerHeartbeat]:
+    def _collect_worker_statistics(self) -> dict[Hashable, WorkerHeartbeat]:
         """Record the workers' data statistics, and return the heartbeats of the active workers."""
         job = self._job
         live: dict[Hashable, WorkerHeartbeat] = {}
         now_s = job.clock.monotonic_s()
         passed_s, self._polled_s = now_s - self._polled_s, now_s
-        heard = job.members.heard_within(_SILENT_S + beat_s(job.fleet.workers))
-        for worker, heartbeat in job.members.workers().items():
+        heard = job.members.recent_heartbeats(_SILENT_S + heartbeat_s(job.fleet.workers))
+        for worker, heartbeat in job.members.worker_heartbeats().items():
             if heartbeat.observed is None:
                 continue
             source = heartbeat.process, heartbeat.generation
             self._windows.record(source, heartbeat.observed)
             if heartbeat.phase == "learning" and worker in heard:
                 live[source] = heartbeat
-                self._windows.wait(source, passed_s)
+                self._windows.add_idle_time(source, passed_s)
         return live
 
     def _record_checkpoint(self) -> None:
         newest, is_held = self._job.store.newest, self._job.publishing.hold is not None
         rolled_back = self._coordinator.rolled_back
-        if rolled_back is not None and rolled_back is not self._rolled_back:
+        if rolled_back is not None and rolled_back is not self._last_rollback:
             # The earlier checkpoints may have trained on the data that the rollback removed.
-            self._rolled_back, self._good = rolled_back, self._good if is_held else rolled_back.at
-            self._later.clear()
+            self._last_rollback, self._good_checkpoint = (
+                rolled_back,
+                self._good_checkpoint if is_held else rolled_back.at,
+            )
+            self._later_checkpoints.clear()
             return
         if newest is None or not newest.holds_all_shards:
             return
-        window = self._windows.number_at(newest.event_ts_us)
-        is_same_window = bool(self._later) and self._later[-1][0] == window
-        self._later.append((window, newest.at))
+        window = self._windows.window_index_at(newest.event_ts_us)
+        is_same_window = bool(self._later_checkpoints) and self._later_checkpoints[-1][0] == window
+        self._later_checkpoints.append((window, newest.at))
         if is_same_window:
-            del self._later[-2]
-        elif len(self._later) > _MOST_LATER:
+            del self._later_checkpoints[-2]
+        elif len(self._later_checkpoints) > _MOST_LATER:
             # If windows close late, the oldest checkpoint is the next good one, unless the data is bad.
-            del self._later[0 if is_held else 1]
+            del self._later_checkpoints[0 if is_held else 1]
 
-    def _record_good(self, number: int) -> None:
+    def _mark_last_good(self, number: int) -> None:
         """Mark the newest checkpoint from before time window `number` as the last known good checkpoint."""
-        while self._later and self._later[0][0] < number:
-            self._good = self._later.popleft()[1]
+        while self._later_checkpoints and self._later_checkpoints[0][0] < number:
+            self._good_checkpoint = self._later_checkpoints.popleft()[1]
 
-    def _go_on(self) -> None:
+    def _handle_ongoing_hold(self) -> None:
         guard = self._guard
         rolls_back = self._plan.on_alarm == "roll_back" and guard.has_bad_data
-        if rolls_back and self._good is not None:
-            if not guard.is_only_model:
-                self._has_gone_back = False
+        if rolls_back and self._good_checkpoint is not None:
+            if not guard.is_model_only_anomaly:
+                self._has_rolled_back = False
                 return
-            if not self._has_gone_back:
-                self._roll_back(self._good)
-                self._has_gone_back = True
+            if not self._has_rolled_back:
+                self._roll_back(self._good_checkpoint)
+                self._has_rolled_back = True
                 return
         # A restarted guard that has lost its baseline cannot tell whether the anomaly is over.
-        if not guard.alarms and guard.is_ready(self._latest):
+        if not guard.alarms and guard.is_ready(self._latest_window):
             # Impressions have the time at which they were served, and their labels may arrive much later.
-            self._served_from = 1 + self._windows.number_at(self._job.clock.now_us())
-            self._release("the data is normal again")
+            self._served_from = 1 + self._windows.window_index_at(self._job.clock.now_us())
+            self._release_hold("the data is normal again")
 
-    def _hold(self) -> None:
+    def _hold_publishing(self) -> None:
         job = self._job
         reasons = tuple(str(alarm) for alarm in self._guard.alarms)
         self._coordinator.holds.set_hold(Hold(reasons, job.clock.now_us()))  # 1
-        self._has_gone_back = False
+        self._has_rolled_back = False
         where = "replicas keep their current weights"
         try:
-            if (good := self._revert()) is not None:  # 2
+            if (good := self._pin_last_good()) is not None:  # 2
                 where = f"replicas revert to the checkpoint of epoch {good.epoch}"
         except PsError as error:
-            self._warn(str(error), "cannot snapshot the last good checkpoint: ")
-        self._save(at_once=True)
-        self._report("held", f"publishing is held, {where}: {first_reasons(reasons)}")  # 3
+            self._warn_once(str(error), "cannot snapshot the last good checkpoint: ")
+        self._save_baseline(at_once=True)
+        self._report_event(
+            "held", f"publishing is held, {where}: {summarize_reasons(reasons)}"
+        )  # 3
 
-    def _revert(self) -> Cursor | None:
+    def _pin_last_good(self) -> Cursor | None:
         """Pin the last good checkpoint if a hold lacks it, and return the one to serve. Raises StoreError."""
         state, hold = self._job.publishing, self._job.publishing.hold
-        if hold is None or hold.checkpoint is not None or self._good is None:
+        if hold is None or hold.checkpoint is not None or self._good_checkpoint is None:
             return None
-        store = self._job.store.checkpoints("the guard")
-        self._unpin()
-        kept = pin(store, LAST_GOOD, self._good.epoch, self._job.clock)
-        self._good = store.manifest_of(kept.epoch).at
-        self._coordinator.holds.set_hold(replace(hold, checkpoint=self._good))
+        store = self._job.store.require_store("the guard")
+        self._unpin_last_good()
+        kept = pin_checkpoint(store, LAST_GOOD, self._good_checkpoint.epoch, self._job.clock)
+        self._good_checkpoint = store.manifest_at(kept.epoch).at
+        self._coordinator.holds.set_hold(replace(hold, checkpoint=self._good_checkpoint))
         return state.checkpoint
 
-    def _unpin(self) -> None:
+    def _unpin_last_good(self) -> None:
         with suppress(NoCheckpointError):
-            delete_snapshot(self._job.store.checkpoints("the guard").location, LAST_GOOD)
+            delete_snapshot(self._job.store.require_store("the guard").location, LAST_GOOD)
 
-    def _release(self, why: str) -> None:
+    def _release_hold(self, why: str) -> None:
         job = self._job
         if job.publishing.hold is not None and job.publishing.hold.checkpoint is not None:
-            self._unpin()
+            self._unpin_last_good()
         self._coordinator.holds.set_hold(None)
         what = "stays paused, but the hold ends" if job.publishing.is_paused else "resumes"
-        self._report("released", f"publishing {what}: {why}")
+        self._report_event("released", f"publishing {what}: {why}")
 
     def _roll_back(self, good: Cursor) -> None:
         """Roll back to the last good checkpoint, and skip all records since."""
@@ -265,8 +278,8 @@ class PublishingGuard:
             coordinator.operations.turn,
             paused_workers(job, "the guard's rollback", PAUSE_WORKERS_S),
         ):
-            store = job.store.checkpoints("the guard")
-            target, present = store.manifest_of(good.epoch), commit_present(coordinator)
+            store = job.store.require_store("the guard")
+            target, present = store.manifest_at(good.epoch), commit_current(coordinator)
             skips = skips_since(store, target, present)
             report = roll_back(coordinator, good.epoch, skips)
         skipped = sum(
@@ -274,26 +287,26 @@ class PublishingGuard:
             for partition in skips.keys() - {EVENT_TIME}
             for begin, end in skips[partition]
         )
-        self._report(
+        self._report_event(
             "rolled_back",
             f"rolled back from epoch {report.from_epoch} to {good.epoch}, skipping {skipped:,} "
             "records; replicas follow after the next good window",
         )
-        self._later.clear()
+        self._later_checkpoints.clear()
         # The current window was only partly observed.
-        self._windows.begin_at(1 + self._windows.number_at(present.event_ts_us))
+        self._windows.reset_to_window(1 + self._windows.window_index_at(present.event_ts_us))
 
-    def _warn(self, error: str, context: str = "") -> None:
+    def _warn_once(self, error: str, context: str = "") -> None:
         """Log a fault once, until the baseline can be saved again."""
-        if fault_of(error) not in self._reported:
-            self._reported.add(fault_of(error))
+        if error_signature(error) not in self._reported:
+            self._reported.add(error_signature(error))
             self._job.notify(f"guard: {context}{error}")
 
-    def _report(self, event: str, message: str) -> None:
+    def _report_event(self, event: str, message: str) -> None:
         job, hold = self._job, self._job.publishing.hold
         job.notify(f"guard: {message}")
         if self._webhook is not None:
-            self._webhook.tell(
+            self._webhook.post(
                 {
                     "text": f"{job.plan.name}: {message}",
                     "job": job.plan.name,
@@ -306,14 +319,16 @@ class PublishingGuard:
                 }
             )
 
-    def _restore(self) -> None:
+    def _restore_baseline(self) -> None:
         job = self._job
         if job.plan.store is None:
             return
-        store = job.store.checkpoints("the guard")
-        store.maintenance.protect(lambda: [*(at for _, at in tuple(self._later)), self._good])
-        with store.reading() as catalog:
-            location, held = catalog.location, catalog.survey().pins.get(LAST_GOOD)
+        store = job.store.require_store("the guard")
+        store.maintenance.protect(
+            lambda: [*(at for _, at in tuple(self._later_checkpoints)), self._good_checkpoint]
+        )
+        with store.open_catalog() as catalog:
+            location, held = catalog.location, catalog.take_inventory().pins.get(LAST_GOOD)
         with suppress(FileMissingError):
             try:
                 restore_guard(self._guard, location.read(GUARD))
@@ -322,7 +337,7 @@ class PublishingGuard:
         hold = job.publishing.hold
         if held is None and hold is None:
             return
-        self._good = held or job.publishing.checkpoint
+        self._good_checkpoint = held or job.publishing.checkpoint
         hold = hold or Hold(("publishing was held when the job stopped",), job.clock.now_us())
         self._coordinator.holds.set_hold(replace(hold, checkpoint=held), saves=False)
         where = "" if held is None else f" at the checkpoint of epoch {held.epoch}"
@@ -331,7 +346,7 @@ class PublishingGuard:
             "ps-admin resume publishing"
         )
 
-    def _save(self, *, at_once: bool = False) -> None:
+    def _save_baseline(self, *, at_once: bool = False) -> None:
         """Save the anomaly baseline to the store, at most once per _SAVE_S seconds unless `at_once`."""
         job, now_s = self._job, self._job.clock.monotonic_s()
         is_young = self._saved_s is not None and now_s - self._saved_s < _SAVE_S
@@ -339,9 +354,9 @@ class PublishingGuard:
             return
         self._saved_s = now_s
         try:
-            with job.store.checkpoints("the guard").location.writer(GUARD) as file:
+            with job.store.require_store("the guard").location.writer(GUARD) as file:
                 file.write(encode_guard(self._guard))
         except PsError as error:
-            self._warn(str(error), "cannot save the baseline: ")
+            self._warn_once(str(error), "cannot save the baseline: ")
         else:
             self._reported.clear()

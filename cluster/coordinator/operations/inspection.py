@@ -11,7 +11,7 @@ from trilith.base.errors import ShardUnavailableError
 from trilith.base.metrics import summed
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.ps.block.row_order import order_key
-from trilith.ps.shard.buckets import bucket_of, even_shard_map
+from trilith.ps.shard.buckets import even_shard_map, fid_buckets
 from trilith.ps.status import TableStats
 
 if TYPE_CHECKING:
@@ -28,17 +28,19 @@ R = TypeVar("R")
 _CALL_TIMEOUT_S = 60.0
 
 
-def tables(job: CoordinatorContext) -> list[TableStatus]:
+def table_statuses(job: CoordinatorContext) -> list[TableStatus]:
     """Return each table's status, summed over all shards. Raises ShardUnavailableError."""
-    by_shard = _request_all(job, "tables", lambda port: port.tables())
-    return [_one_table([mine[number] for mine in by_shard]) for number in range(len(by_shard[0]))]
+    by_shard = _call_all_leaders(job, "tables", lambda port: port.tables())
+    return [
+        _merge_tables([mine[number] for mine in by_shard]) for number in range(len(by_shard[0]))
+    ]
 
 
 def inspect_fid(job: CoordinatorContext, fid: int, table: str | None) -> list[InspectedRow]:
     """Return the rows of one feature ID. Raises UnknownTableError, SpecError, ShardUnavailableError."""
-    bucket = int(bucket_of(np.array([fid], dtype=np.uint64))[0])
-    shard = int(even_shard_map(job.shards)[bucket])
-    led = job.leaders.of(shard)
+    bucket = int(fid_buckets(np.array([fid], dtype=np.uint64))[0])
+    shard = int(even_shard_map(job.shard_count)[bucket])
+    led = job.leaders.leader_of(shard)
     if led is None:
         raise ShardUnavailableError(
             f"shard {shard}", "the shard's leader is being replaced; try again shortly"
@@ -50,21 +52,21 @@ def inspect_slot(
     job: CoordinatorContext, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
 ) -> list[InspectedSlot]:
     """Summarize the embeddings of one feature across all shards. Raises the same errors as inspect_fid()."""
-    by_shard = _request_all(
+    by_shard = _call_all_leaders(
         job, "inspect", lambda port: port.inspect_slot(slot, table, rows, order)
     )
     return [
-        _one_slot([mine[number] for mine in by_shard], rows, order)
+        _merge_slots([mine[number] for mine in by_shard], rows, order)
         for number in range(len(by_shard[0]))
     ]
 
 
-def expire(
+def expire_rows(
     job: CoordinatorContext, *, dry_run: bool = False, requested: WaitReporter = NO_REPORTER
 ) -> dict[str, int]:
     """Delete expired rows and count them by table. ShardUnavailableError may leave the work partly done."""
     freed: dict[str, int] = {}
-    for mine in _request_all(
+    for mine in _call_all_leaders(
         job, "expire", lambda port: port.expire(job.term, dry_run=dry_run), requested
     ):
         for table, rows in mine.items():
@@ -72,26 +74,26 @@ def expire(
     return freed
 
 
-def _request_all(
+def _call_all_leaders(
     job: CoordinatorContext,
     what: str,
     ask: Callable[[ShardPort], R],
     requested: WaitReporter = NO_REPORTER,
 ) -> list[R]:
-    led = job.leaders.all()
-    if len(led) < job.shards:
-        missing = [shard for shard in range(job.shards) if shard not in led]
+    led = job.leaders.by_shard()
+    if len(led) < job.shard_count:
+        missing = [shard for shard in range(job.shard_count) if shard not in led]
         raise ShardUnavailableError(
             f"shard {missing[0]}", "the shard's leader is being replaced; try again shortly"
         )
-    answers = job.fanout.each(
+    answers = job.fanout.call_all(
         what, led, lambda _, leader: ask(leader.instance.port), _CALL_TIMEOUT_S, requested
     )
-    answers.raise_first()
+    answers.raise_first_error()
     return [answers.results[shard] for shard in sorted(led)]
 
 
-def _one_table(parts: Sequence[TableStatus]) -> TableStatus:
+def _merge_tables(parts: Sequence[TableStatus]) -> TableStatus:
     capacities = [part.capacity_rows for part in parts if part.capacity_rows is not None]
     return replace(
         parts[0],
@@ -101,18 +103,20 @@ def _one_table(parts: Sequence[TableStatus]) -> TableStatus:
     )
 
 
-def _one_slot(parts: Sequence[InspectedSlot], rows: int, order: RowOrder) -> InspectedSlot:
+def _merge_slots(parts: Sequence[InspectedSlot], rows: int, order: RowOrder) -> InspectedSlot:
     examples = [row for part in parts for row in part.examples]
     first = sorted(examples, key=lambda row: order_key(row, order))[:rows]
     return replace(
         parts[0],
         rows=sum(part.rows for part in parts),
-        oldest_seen_s=_seen(min, [part.oldest_seen_s for part in parts]),
-        newest_seen_s=_seen(max, [part.newest_seen_s for part in parts]),
+        oldest_seen_s=_reduce_timestamps(min, [part.oldest_seen_s for part in parts]),
+        newest_seen_s=_reduce_timestamps(max, [part.newest_seen_s for part in parts]),
         examples=first,
     )
 
 
-def _seen(of: Callable[[Sequence[int]], int], seconds: Sequence[int | None]) -> int | None:
+def _reduce_timestamps(
+    of: Callable[[Sequence[int]], int], seconds: Sequence[int | None]
+) -> int | None:
     known = [value for value in seconds if value is not None]
     return of(known) if known else None

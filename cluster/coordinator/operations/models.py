@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
 from trilith.base.errors import JobBusyError, SpecError
-from trilith.base.redaction import printable_url
+from trilith.base.redaction import redact_url
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
-from trilith.cluster.coordinator.model_choice import check_servers
+from trilith.cluster.coordinator.model_choice import check_multi_model_support
 from trilith.cluster.coordinator.model_scores import model_scores
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.reports import ServedModel, Trainer
@@ -32,20 +32,20 @@ _SWITCH_S = 30.0
 def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[ServedModel]:
     """Return all served models, the live one first. `scored` adds metrics from the challengers' stores."""
     choice = coordinator.models
-    reports = _reports(coordinator)
+    reports = _replica_reports(coordinator)
     scores = model_scores(coordinator) if scored else {}
     found = []
-    for name in sorted(choice.names, key=lambda name: name != choice.live):
+    for name in sorted(choice.names, key=lambda name: name != choice.live_model):
         statuses = [model for report in reports for model in report.models if model.name == name]
         ready = [report for report in reports if _is_ready(report, name)]
-        behind = [by for report in ready if (by := _behind_s(report, name)) is not None]
-        label: Literal["live", "candidate"] = "live" if name == choice.live else "candidate"
+        behind = [by for report in ready if (by := _model_lag_s(report, name)) is not None]
+        label: Literal["live", "candidate"] = "live" if name == choice.live_model else "candidate"
         faults = [choice.faults.get(name), *(status.fault for status in statuses)]
         found.append(
             ServedModel(
                 name=name,
                 label=label,
-                share=_share(choice.record, name, label),
+                share=_traffic_share(choice.record, name, label),
                 ready=sum(status.ready for status in statuses),
                 replicas=coordinator.job.fleet.replicas,
                 behind_s=max(behind, default=None),
@@ -57,7 +57,7 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
                 score=scores.get(name),
                 trainer=_own_trainer(coordinator)
                 if name == coordinator.plan.name
-                else choice.trainers.of(name),
+                else choice.trainers.trainer_of(name),
             )
         )
     return found
@@ -67,7 +67,7 @@ def _own_trainer(coordinator: Coordinator) -> Trainer:
     plan = coordinator.plan
     return Trainer(
         job=plan.name,
-        store="" if plan.store is None else printable_url(plan.store.url),
+        store="" if plan.store is None else redact_url(plan.store.url),
         state="ended" if coordinator.job.lifecycle.stopped.is_set() else "alive",
         host=socket.gethostname(),
         pid=os.getpid(),
@@ -89,10 +89,10 @@ def add_model(
     SpecError, a job-file error, NoStoreError or StoreError.
     """
     job, choice = coordinator.job, coordinator.models
-    check_servers(job)
-    requested.waits_for("the store of the other job")
+    check_multi_model_support(job)
+    requested.report_waiting("the store of the other job")
     model = choice.read(source)
-    requested.goes_on()
+    requested.end_wait()
     if model.name in choice.names:
         raise SpecError(
             f"a model named {model.name} is already served; rename the other job (`job:` in its file), "
@@ -100,30 +100,30 @@ def add_model(
         )
     if job.plan.store is not None and model.store == job.plan.store.url:
         raise SpecError(
-            f"store {printable_url(model.store)} belongs to this job; give the other job a separate store"
+            f"store {redact_url(model.store)} belongs to this job; give the other job a separate store"
         )
     _check_columns(coordinator, model, new_columns=new_columns)
 
-    def added(record: ServingRecord) -> ServingRecord:
+    def with_model_added(record: ServingRecord) -> ServingRecord:
         shares = {**record.shares, model.name: share}
         _check_shares(shares)
         return replace(
             record, shares=shares, sources=(*record.sources, replace(source, name=model.name))
         )
 
-    choice.change(added, model, requested)
-    if not job.publishing.is_on:
+    choice.update_models(with_model_added, model, requested)
+    if not job.publishing.is_enabled:
         coordinator.holds.save()
 
 
-def share_model(
+def set_model_share(
     coordinator: Coordinator, name: str, share: float, requested: WaitReporter = NO_REPORTER
 ) -> None:
     """Set a challenger's share of the requests. Raises SpecError, StoreError."""
     choice = coordinator.models
-    _check_known(choice.names, name)
+    _check_model_exists(choice.names, name)
 
-    def shared(record: ServingRecord) -> ServingRecord:
+    def with_share_set(record: ServingRecord) -> ServingRecord:
         if name == (record.live or coordinator.plan.name):
             raise SpecError(
                 f"{name} is the live model and gets all remaining traffic; set the challengers' shares "
@@ -133,7 +133,7 @@ def share_model(
         _check_shares(shares)
         return replace(record, shares=shares)
 
-    choice.change(shared, requested=requested)
+    choice.update_models(with_share_set, requested=requested)
 
 
 def remove_model(
@@ -141,14 +141,14 @@ def remove_model(
 ) -> None:
     """Remove a challenger. Its requests in flight still complete. Raises SpecError, StoreError."""
     choice = coordinator.models
-    _check_known(choice.names, name)
+    _check_model_exists(choice.names, name)
     if name == coordinator.plan.name:
         raise SpecError(
             f"{name} is this job's own model and cannot be removed; to send it no requests, run: "
             f"trilith models share {name} 0%"
         )
 
-    def removed(record: ServingRecord) -> ServingRecord:
+    def with_model_removed(record: ServingRecord) -> ServingRecord:
         if name == record.live:
             raise SpecError(f"{name} is the live model; promote another model first")
         return replace(
@@ -157,8 +157,8 @@ def remove_model(
             sources=tuple(source for source in record.sources if source.name != name),
         )
 
-    choice.change(removed, requested=requested)
-    if not coordinator.job.publishing.is_on:
+    choice.update_models(with_model_removed, requested=requested)
+    if not coordinator.job.publishing.is_enabled:
         coordinator.holds.save()
 
 
@@ -182,51 +182,53 @@ def promote(
     before it serves. Raises SpecError, StoreError, or JobBusyError if a replica has not switched yet.
     """
     choice = coordinator.models
-    _check_known(choice.names, name)
+    _check_model_exists(choice.names, name)
     members, version = coordinator.job.members, choice.record.version
 
-    def promoted(record: ServingRecord) -> ServingRecord:
+    def with_model_promoted(record: ServingRecord) -> ServingRecord:
         shares = {other: share for other, share in record.shares.items() if other != name}
         return replace(record, live=name, shares=shares)  # 5
 
-    if name != choice.live:
-        trainer = choice.trainers.of(name)
+    if name != choice.live_model:
+        trainer = choice.trainers.trainer_of(name)
         state = "alive" if trainer is None else trainer.state
-        _check_ready(name, _reports(coordinator), choice.faults.get(name), max_behind_s, state)  # 1
-        version = choice.change(promoted, requested=requested)  # 2, 3
+        _check_ready(
+            name, _replica_reports(coordinator), choice.faults.get(name), max_behind_s, state
+        )  # 1
+        version = choice.update_models(with_model_promoted, requested=requested)  # 2, 3
 
-    def have_switched() -> bool:
-        requested.waits_for("every replica to switch")
-        now = _reports(coordinator)
+    def have_replicas_switched() -> bool:
+        requested.report_waiting("every replica to switch")
+        now = _replica_reports(coordinator)
         return all(report.version >= version and report.live in ("", name) for report in now)
 
-    requested.changes()
-    if not members.wait_for(have_switched, _SWITCH_S):  # 4
+    requested.mark_uncancelable()
+    if not members.wait_for(have_replicas_switched, _SWITCH_S):  # 4
         raise JobBusyError(
             f"{name} is now the live model, but not every replica has switched within {_SWITCH_S:g} s; "
             "check with trilith models"
         )
 
 
-def _reports(coordinator: Coordinator) -> list[ModelsReport]:
-    absent = coordinator.job.fleet.absent()
+def _replica_reports(coordinator: Coordinator) -> list[ModelsReport]:
+    absent = coordinator.job.fleet.down_reasons()
     return [
         replica.models
-        for replica in coordinator.job.members.replicas(HEARD_WITHIN_S)
+        for replica in coordinator.job.members.replica_heartbeats(HEARD_WITHIN_S)
         if f"replica-{replica.replica}" not in absent
     ]
 
 
-def _status(report: ModelsReport, name: str) -> ModelStatus | None:
+def _model_status(report: ModelsReport, name: str) -> ModelStatus | None:
     return next((model for model in report.models if model.name == name), None)
 
 
 def _is_ready(report: ModelsReport, name: str) -> bool:
-    status = _status(report, name)
+    status = _model_status(report, name)
     return status is not None and status.ready
 
 
-def _behind_s(report: ModelsReport, name: str) -> float | None:
+def _model_lag_s(report: ModelsReport, name: str) -> float | None:
     """Return the seconds of event time by which a model lags the freshest served model, or None if untrained."""
     newest = {model.name: model.newest_event_ts_us for model in report.models if model.ready}
     return (max(newest.values()) - newest[name]) / 1e6 if newest[name] else None
@@ -243,14 +245,16 @@ def _check_ready(
     ready = [report for report in reports if _is_ready(report, name)]
     if not reports or len(ready) < len(reports):
         faults = [
-            status.fault for report in reports if (status := _status(report, name)) is not None
+            status.fault
+            for report in reports
+            if (status := _model_status(report, name)) is not None
         ]
         why = fault or next((fault for fault in faults if fault is not None), None)
         raise SpecError(
             f"{name} is ready on {len(ready)} of {len(reports)} replicas"
             + (f": {why}" if why else "; it is still loading, so try again in a moment")
         )
-    behind = [by for report in ready if (by := _behind_s(report, name)) is not None]
+    behind = [by for report in ready if (by := _model_lag_s(report, name)) is not None]
     if len(behind) < len(ready):
         raise SpecError(
             f"{name} has not trained on anything yet; wait until its job has trained on some data"
@@ -272,47 +276,47 @@ def _check_columns(coordinator: Coordinator, model: FollowedModel, *, new_column
     choice = coordinator.models
     known = set(input_fields(coordinator.plan.examples.features))
     for name in choice.names:
-        followed = choice.followed(name)
+        followed = choice.followed_model(name)
         known |= set() if followed is None else set(input_fields(followed.features))
     fields = input_fields(model.features)
     new = [name for name in fields if name not in known]
     required = [name for name in new if fields[name].required]
     if required:
         raise SpecError(
-            f"{model.name} requires {_listed(required)}, which requests do not include; set `missing:` "
+            f"{model.name} requires {_format_columns(required)}, which requests do not include; set `missing:` "
             "on the feature to give it a default value"
         )
     if new and not new_columns:
         raise SpecError(
-            f"{model.name} reads {_listed(new)}, which no served model reads, so requests do not "
+            f"{model.name} reads {_format_columns(new)}, which no served model reads, so requests do not "
             "include it. Add the model with --new-columns to accept the column; it counts as missing "
             "in requests without it"
         )
 
 
 def _check_shares(shares: dict[str, float]) -> None:
-    if any(not 0.0 <= share <= 1.0 for share in shares.values()) or _rest(shares) < 0:
+    if any(not 0.0 <= share <= 1.0 for share in shares.values()) or _remaining_share(shares) < 0:
         reported = ", ".join(f"{name} {share:.4g}" for name, share in shares.items())
         raise SpecError(
             f"each traffic share must be from 0 to 1, and their sum at most 1; got {reported}"
         )
 
 
-def _rest(shares: Mapping[str, float]) -> float:
+def _remaining_share(shares: Mapping[str, float]) -> float:
     """Return the live model's share. It is rounded, because 0.33 + 0.56 + 0.11 exceeds 1 in floating point."""
     return round(1.0 - sum(shares.values()), 9)
 
 
-def _check_known(names: list[str], name: str) -> None:
+def _check_model_exists(names: list[str], name: str) -> None:
     if name not in names:
         raise SpecError(f"there is no model {name!r}; the served models are {', '.join(names)}")
 
 
-def _share(record: ServingRecord, name: str, label: str) -> float:
+def _traffic_share(record: ServingRecord, name: str, label: str) -> float:
     if label == "live":
-        return max(0.0, _rest(record.shares))
+        return max(0.0, _remaining_share(record.shares))
     return record.shares.get(name, 0.0)
 
 
-def _listed(columns: Iterable[str]) -> str:
+def _format_columns(columns: Iterable[str]) -> str:
     return ", ".join(sorted(columns))

@@ -8,13 +8,17 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import ShardUnavailableError, SpecError
 from trilith.cluster.coordinator.barrier import paused_workers
-from trilith.cluster.coordinator.leaders import InstanceProcess, ShardLeader, while_progressing
+from trilith.cluster.coordinator.leaders import (
+    InstanceProcess,
+    ShardLeader,
+    extend_while_progressing,
+)
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.snapshot import (
     PAUSE_WORKERS_S,
     await_checkpoint,
     await_maintenance,
-    commit_present,
+    commit_current,
 )
 from trilith.cluster.coordinator.reports import ReshardReport
 from trilith.ps.block.block import Cursor
@@ -67,19 +71,19 @@ def reshard(
     is_detour: Whether this is one of two reshardings that cancel out, which paused replicas need not follow.
     """
     job, supervisor = coordinator.job, coordinator.supervisor
-    _checked(coordinator, shards, is_detour=is_detour)
-    job.fleet.capacity_for(shards)
-    there = _seated(job)
-    supervisor.keep()
+    _validate_reshard(coordinator, shards, is_detour=is_detour)
+    job.fleet.describe_capacity(shards)
+    there = _running_shard_count(job)
+    supervisor.cancel_retirement()
     try:
         job.fleet.resize(shards, _ROOM_S, requested)  # 1
         await_checkpoint(coordinator, requested)
         with turn():
-            checked = _checked(coordinator, shards, is_detour=is_detour)
+            checked = _validate_reshard(coordinator, shards, is_detour=is_detour)
             return _reshard(coordinator, *checked, requested)
     except BaseException:
-        if job.shards != shards:
-            job.fleet.retire(max(there, job.shards))
+        if job.shard_count != shards:
+            job.fleet.retire(max(there, job.shard_count))
         raise
     finally:
         supervisor.retire()  # 9
@@ -94,37 +98,37 @@ def _reshard(
 ) -> ReshardReport:
     """Reshard the job while the operation lock is held."""
     job, shards = coordinator.job, len(specs)
-    before = job.shards
-    with store.compaction_abandoned():
+    before = job.shard_count
+    with store.compaction_canceled():
         await_maintenance(job, store, requested)
     with (
-        store.compaction_abandoned(),  # another compaction may have started since
-        store.maintenance_held(),
+        store.compaction_canceled(),  # another compaction may have started since
+        store.maintenance_paused(),
         paused_workers(job, "resharding", PAUSE_WORKERS_S, requested),  # 2
         coordinator.leadership.suspended(_REPLACED_S, requested),
-        coordinator.checkpoints.alone(requested),
+        coordinator.checkpoints.exclusive(requested),
     ):
         began_s = job.clock.monotonic_s()
-        present = commit_present(coordinator, requested)  # 3
-        requested.changes()
+        present = commit_current(coordinator, requested)  # 3
+        requested.mark_uncancelable()
         try:
-            at = Cursor(job.epochs.next(), job.store.draw())
+            at = Cursor(job.epochs.next_epoch(), job.store.next_generation())
             chains = store.reshard(present, shards, at)  # 4
-            instances = _restored(  # 5
+            instances = _restore_new_shards(  # 5
                 coordinator, specs, replace(present, shards=chains), requested
             )
-            generation = job.store.draw()
-            led = _lead(job, instances, generation, requested)  # 6
-            committed = _commit(coordinator, store, chains)  # 7
+            generation = job.store.next_generation()
+            led = _activate_leaders(job, instances, generation, requested)  # 6
+            committed = _commit_new_shards(coordinator, store, chains)  # 7
         except BaseException:
             # A process that was reused for a new shard no longer leads its old one.
-            coordinator.supervisor.suspect(range(before))
+            coordinator.supervisor.report_unresponsive(range(before))
             job.fleet.retire(before)
             raise
-        coordinator.checkpoints.forget_rows()
+        coordinator.checkpoints.clear_row_counts()
         job.layout.specs = specs
         job.leaders.replace(led)  # 8
-        job.fleet.nudge()
+        job.fleet.request_heartbeat()
     return ReshardReport(
         dry_run=False,
         shards_before=before,
@@ -136,59 +140,59 @@ def _reshard(
     )
 
 
-def _commit(
+def _commit_new_shards(
     coordinator: Coordinator, store: CheckpointStore, chains: Sequence[ShardChain]
 ) -> Manifest:
     """Commit a checkpoint of the new shards. If that fails, the store keeps the old shard layout."""
     before = store.chains
-    store.begin_chains(chains)
+    store.replace_chains(chains)
     try:
         return coordinator.checkpoints.commit_chains()
     except BaseException:
-        store.begin_chains(before)
+        store.replace_chains(before)
         raise
 
 
 def plan_reshard(coordinator: Coordinator, shards: int) -> ReshardReport:
     """Return the report of a dry run of reshard(). Raises SpecError."""
     job = coordinator.job
-    _checked(coordinator, shards)
+    _validate_reshard(coordinator, shards)
     newest = job.store.newest
     return ReshardReport(
         dry_run=True,
-        shards_before=job.shards,
+        shards_before=job.shard_count,
         shards_after=shards,
         epoch=job.epochs.newest + 3,
         generation=job.store.generation + 2,
         rows=0 if newest is None else sum(newest.rows.values()),
         seconds=0.0,
-        room=job.fleet.capacity_for(shards),
+        room=job.fleet.describe_capacity(shards),
     )
 
 
-def _seated(job: CoordinatorContext) -> int:
+def _running_shard_count(job: CoordinatorContext) -> int:
     """Count the shards that have processes, including old shards that replicas still read from."""
-    shards = job.shards
+    shards = job.shard_count
     while job.fleet.instances(shards):
         shards += 1
     return shards
 
 
-def _checked(
+def _validate_reshard(
     coordinator: Coordinator, shards: int, *, is_detour: bool = False
 ) -> tuple[CheckpointStore, tuple[ShardSpec, ...]]:
     job = coordinator.job
-    store = job.store.checkpoints("resharding")
+    store = job.store.require_store("resharding")
     if not 1 <= shards <= MAX_SHARDS:
         raise SpecError(f"the number of shards must be from 1 to {MAX_SHARDS:,}, not {shards}")
-    if shards == job.shards:
+    if shards == job.shard_count:
         raise SpecError(f"the job has {shards} shard(s) already")
     if job.plan.needs_local_shard:
         raise SpecError(
             "cannot reshard a job that trains example by example without the kalman optimizer; set "
             "train.grain: batch first"
         )
-    if not job.publishing.is_on and not is_detour:
+    if not job.publishing.is_enabled and not is_detour:
         raise SpecError(
             "cannot reshard while publishing is paused, because replicas need model updates to switch "
             "to the new shards; resume publishing first"
@@ -196,7 +200,7 @@ def _checked(
     return store, job.plan.shard_specs(shards)
 
 
-def _restored(
+def _restore_new_shards(
     coordinator: Coordinator,
     specs: Sequence[ShardSpec],
     manifest: Manifest,
@@ -206,7 +210,7 @@ def _restored(
     job, leadership = coordinator.job, coordinator.leadership
     instances: dict[int, ShardInstance] = {}
     for spec in specs:
-        led = job.leaders.of(spec.shard)
+        led = job.leaders.leader_of(spec.shard)
         found = [candidate.instance for candidate in leadership.candidates(spec.shard)]
         if not found:
             raise ShardUnavailableError(
@@ -214,7 +218,7 @@ def _restored(
             )
         idle = [instance for instance in found if led is None or instance.name != led.instance.name]
         instances[spec.shard] = (idle or found)[0]
-    answers = job.fanout.each(
+    answers = job.fanout.call_all(
         "restore",
         {
             shard: InstanceProcess(instance, instance.process)
@@ -225,20 +229,20 @@ def _restored(
         ),
         LOAD_S,
         requested,
-        while_progressing("load"),
+        extend_while_progressing("load"),
     )
-    answers.raise_first()
+    answers.raise_first_error()
     return [instances[spec.shard] for spec in specs]
 
 
-def _lead(
+def _activate_leaders(
     job: CoordinatorContext,
     instances: Sequence[ShardInstance],
     generation: int,
     requested: WaitReporter,
 ) -> list[ShardLeader]:
     epoch = job.epochs.newest
-    answers = job.fanout.each(
+    answers = job.fanout.call_all(
         "lead",
         {
             shard: InstanceProcess(instance, instance.process)
@@ -248,7 +252,7 @@ def _lead(
         _LEAD_S,
         requested,
     )
-    answers.raise_first()
+    answers.raise_first_error()
     return [
         ShardLeader(Leader(shard, status.address, generation), instances[shard], status.process)
         for shard, status in sorted(answers.results.items())

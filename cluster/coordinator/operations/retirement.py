@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import OperationCancelledError, PsError
 from trilith.cluster.coordinator.barrier import paused_workers
-from trilith.cluster.coordinator.operations.rollback import switch_to
-from trilith.cluster.coordinator.operations.snapshot import commit_present
-from trilith.ingest.sources.passes import name_in_pass, name_in_source, pass_of
-from trilith.ps.store.names import retired_name
-from trilith.ps.store.retired import with_retired, write_retired
+from trilith.cluster.coordinator.operations.rollback import switch_to_checkpoint
+from trilith.cluster.coordinator.operations.snapshot import commit_current
+from trilith.ingest.sources.passes import name_in_pass, pass_number, strip_pass_suffix
+from trilith.ps.store.names import retired_offsets_name
+from trilith.ps.store.retired import load_retired, write_retired_offsets
 from trilith.ps.stream import has_fingerprint
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ _WAIT_S, _LONGEST_RETRY_S = 5.0, 600.0
 _WHAT = "moving the offsets of deleted input files"
 
 
-class Retirement:
+class OffsetRetirement:
     """Retires offsets by a rollback to the present that changes no weights, and is therefore atomic."""
 
     def __init__(self, coordinator: Coordinator) -> None:
@@ -40,23 +40,28 @@ class Retirement:
         if newest is None or not listed or job.clock.monotonic_s() < self._next_s:
             return False
         # A replay with delayed labels needs the offsets to delete its served values.
-        is_due = job.plan.train.delay is None and len(_gone(newest.positions, listed)) >= _FEWEST
+        is_due = (
+            job.plan.train.delay is None
+            and len(_unlisted_partitions(newest.positions, listed)) >= _FEWEST
+        )
         if not is_due and not job.ownership.returned:
             return False
-        if not job.leaders.routing_table.is_whole:
+        if not job.leaders.routing_table.has_all_leaders:
             return True
         try:
             coordinator.checkpoints.commit()  # workers must not pause for a store that is down
             with (
-                coordinator.operations.begun(_WHAT) as requested,
-                coordinator.operations.alone(requested, None, timeout_s=_WAIT_S),
+                coordinator.operations.track(_WHAT) as requested,
+                coordinator.operations.exclusive(requested, None, timeout_s=_WAIT_S),
                 paused_workers(job, _WHAT, _WAIT_S, requested),
                 coordinator.leadership.suspended(_WAIT_S, requested),
-                coordinator.checkpoints.alone(requested),
+                coordinator.checkpoints.exclusive(requested),
             ):
-                present = commit_present(coordinator, requested)
-                target = self._target(present, listed)
-                switch_to(coordinator, target, present, job.ownership.skips, None, requested)
+                present = commit_current(coordinator, requested)
+                target = self._write_rollback_target(present, listed)
+                switch_to_checkpoint(
+                    coordinator, target, present, job.ownership.skips, None, requested
+                )
         except PsError as error:
             self._next_s = job.clock.monotonic_s() + self._retry_s
             self._retry_s = min(2 * self._retry_s, _LONGEST_RETRY_S)
@@ -67,20 +72,20 @@ class Retirement:
         job.lifecycle.woken.set()
         return True
 
-    def _target(self, present: Manifest, listed: set[str]) -> Manifest:
+    def _write_rollback_target(self, present: Manifest, listed: set[str]) -> Manifest:
         """Write the retired offsets, and return a rollback target that has their sums instead."""
-        store, state = self._job.store.checkpoints(_WHAT), self._job.members.merged()
-        file = retired_name(store.draw())
-        positions = Counter(with_retired(store.location, present.positions))
-        retired = {name: positions.pop(name) for name in _gone(positions, listed)}
-        write_retired(store.location, file, retired)
+        store, state = self._job.store.require_store(_WHAT), self._job.members.merged_state()
+        file = retired_offsets_name(store.next_generation())
+        positions = Counter(load_retired(store.location, present.positions))
+        retired = {name: positions.pop(name) for name in _unlisted_partitions(positions, listed)}
+        write_retired_offsets(store.location, file, retired)
         for name, offset in retired.items():
-            positions[name_in_pass(file, pass_of(name))] += offset
-        worker = present.worker if state is None else state.without(retired).encode()
+            positions[name_in_pass(file, pass_number(name))] += offset
+        worker = present.worker if state is None else state.without_partitions(retired).encode()
         return replace(present, shards=(), positions=dict(positions), worker=worker)
 
 
-def _gone(positions: Positions, listed: set[str]) -> list[str]:
+def _unlisted_partitions(positions: Positions, listed: set[str]) -> list[str]:
     """Return the partitions of unlisted files, except the last, whose name shows the job's stage."""
-    unlisted = (name for name in positions.keys() - listed if name_in_source(name) not in listed)
+    unlisted = (name for name in positions.keys() - listed if strip_pass_suffix(name) not in listed)
     return sorted(filter(has_fingerprint, unlisted))[:-1]

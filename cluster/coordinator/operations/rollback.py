@@ -19,26 +19,26 @@ from trilith.base.errors import (
 )
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.context import without_worker_state
-from trilith.cluster.coordinator.leaders import while_progressing
+from trilith.cluster.coordinator.leaders import extend_while_progressing
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.resharding import reshard
 from trilith.cluster.coordinator.operations.snapshot import (
     PAUSE_WORKERS_S,
     await_checkpoint,
-    commit_present,
+    commit_current,
 )
 from trilith.cluster.coordinator.reports import RollbackReport
-from trilith.cluster.coordinator.skip_ranges import skips_from
+from trilith.cluster.coordinator.skip_ranges import merge_skips
 from trilith.cluster.coordinator.stream_state import uneven_partitions
 from trilith.ingest.stream.offset_ranges import difference
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.port import LOAD_S
-from trilith.ps.store.compatibility import differences
-from trilith.ps.store.description import describe
-from trilith.ps.store.reset_filter import filter_for
+from trilith.ps.store.compatibility import find_incompatibilities
+from trilith.ps.store.description import describe_model
+from trilith.ps.store.reset_filter import build_reset_filter
 from trilith.ps.store.writer import WrittenEpoch
-from trilith.ps.stream import Stage, stage_at
-from trilith.worker.state import state_in
+from trilith.ps.stream import Stage, current_stage
+from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
-    from trilith.ps.server.port import RolledBack, ShardPort
+    from trilith.ps.server.port import RollbackResult, ShardPort
     from trilith.ps.store.manifest import Manifest, Skips
 
 _REPLACED_S = 60.0
@@ -62,11 +62,11 @@ def prepare_rollback(
     The shards read the whole checkpoint. An error at this point leaves them untouched, whereas a later error
     makes all of them reload.
     """
-    requested.waits_for("the store")
-    with _checked(coordinator.job, epoch, skips) as (target, _):
+    requested.report_waiting("the store")
+    with _validate(coordinator.job, epoch, skips) as (target, _):
         # The rollback waits for a leader that is being replaced.
         with suppress(ShardUnavailableError, NotLeadingError):
-            _compare(coordinator.job, target, requested)
+            _compare_with_checkpoint(coordinator.job, target, requested)
         await_checkpoint(coordinator, requested)
 
 
@@ -90,21 +90,21 @@ def roll_back(
     or SpecError if the checkpoint has trained on `skips`.
     """
     with (
-        _checked(coordinator.job, epoch, skips) as (target, left_out),
-        _layout_for(coordinator, target, requested),
+        _validate(coordinator.job, epoch, skips) as (target, left_out),
+        _use_checkpoint_layout(coordinator, target, requested),
     ):
         return _roll_back(coordinator, target, left_out, requested)
 
 
 @contextmanager
-def _layout_for(
+def _use_checkpoint_layout(
     coordinator: Coordinator, target: Manifest, requested: WaitReporter
 ) -> Iterator[None]:
     """Give the job the checkpoint's number of shards within the context, if the checkpoint needs them.
 
     Rows at different stream offsets cannot share a shard, so their shards must catch up before they merge.
     """
-    job, shards = coordinator.job, coordinator.job.shards
+    job, shards = coordinator.job, coordinator.job.shard_count
     if target.aligned or len(target.shards) == shards:
         yield
         return
@@ -120,7 +120,7 @@ def _layout_for(
             reshard(coordinator, shards, requested, is_detour=True)
         except PsError as error:
             job.notify(
-                f"the job continues with {job.shards} shards: {error}; run ps-admin reshard --shards "
+                f"the job continues with {job.shard_count} shards: {error}; run ps-admin reshard --shards "
                 f"{shards}"
             )
 
@@ -133,20 +133,24 @@ def _roll_back(
     with (
         paused_workers(job, "rollback", PAUSE_WORKERS_S, requested),  # 1
         coordinator.leadership.suspended(_REPLACED_S, requested),
-        coordinator.checkpoints.alone(requested),
+        coordinator.checkpoints.exclusive(requested),
     ):
         began_s = job.clock.monotonic_s()
-        present = commit_present(coordinator, requested)  # 2
-        stage = stage_at(target.positions) or "history"
-        manifest, generation, went = switch_to(
+        present = commit_current(coordinator, requested)  # 2
+        stage = current_stage(target.positions) or "history"
+        manifest, generation, went = switch_to_checkpoint(
             coordinator, target, present, left_out, stage, requested
         )
         coordinator.rolled_back = manifest
     job.lifecycle.woken.set()
-    job.fleet.nudge()
-    left_s = coordinator.leadership.countdown(LOAD_S)
-    while not job.leaders.wait_whole(_RETRY_S) and left_s() and not job.lifecycle.stopped.is_set():
-        requested.waits_for("the shards to be restored")
+    job.fleet.request_heartbeat()
+    left_s = coordinator.leadership.make_stall_timer(LOAD_S)
+    while (
+        not job.leaders.wait_for_leaders(_RETRY_S)
+        and left_s()
+        and not job.lifecycle.stopped.is_set()
+    ):
+        requested.report_waiting("the shards to be restored")
     return RollbackReport(
         dry_run=False,
         from_epoch=present.at.epoch,
@@ -162,34 +166,34 @@ def _roll_back(
     )
 
 
-def switch_to(
+def switch_to_checkpoint(
     coordinator: Coordinator,
     target: Manifest,
     present: Manifest,
     left_out: Skips,
     stage: Stage | None,
     requested: WaitReporter,
-) -> tuple[Manifest, int, list[RolledBack]]:
+) -> tuple[Manifest, int, list[RollbackResult]]:
     """Perform steps 3 to 7 of roll_back(). Return the new checkpoint, its generation and the shards' results."""
     job = coordinator.job
-    requested.changes()
-    generation = job.store.draw()  # 3
+    requested.mark_uncancelable()
+    generation = job.store.next_generation()  # 3
     ends = without_worker_state(target), without_worker_state(present)
     newest = job.epochs.newest
 
-    def command(port: ShardPort) -> RolledBack:
+    def roll_back_shard(port: ShardPort) -> RollbackResult:
         return port.roll_back(job.term, *ends, generation, epoch=newest)
 
     try:
-        went = _on_leaders(job, "roll back", command, requested)  # 4
-        manifest = _save(coordinator, target, left_out, went, requested)  # 5
+        went = _call_all_leaders(job, "roll back", roll_back_shard, requested)  # 4
+        manifest = _save_rollback(coordinator, target, left_out, went, requested)  # 5
     except Exception:
         # Include shards that did not respond, because their command may still arrive.
         _restore_leaders(coordinator)
         raise
     uneven = uneven_partitions(target)
-    job.ownership.revoke(left_out, state_in(target), stage=stage, uneven=uneven)  # 6
-    for shard, led in job.leaders.all().items():  # 7
+    job.ownership.revoke(left_out, read_worker_state(target), stage=stage, uneven=uneven)  # 6
+    for shard, led in job.leaders.by_shard().items():  # 7
         job.leaders.put(shard, replace(led, leader=replace(led.leader, generation=generation)))
     return manifest, generation, went
 
@@ -201,10 +205,10 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
     The shard leaders compare their rows with the checkpoint. Raises the same errors as roll_back().
     """
     job = coordinator.job
-    with _checked(job, epoch, skips) as (target, left_out):
+    with _validate(job, epoch, skips) as (target, left_out):
         coordinator.checkpoints.commit()
-        present = job.store.checkpoints("rollback").present()
-        went = _compare(job, target, NO_REPORTER)
+        present = job.store.require_store("rollback").require_newest()
+        went = _compare_with_checkpoint(job, target, NO_REPORTER)
     return RollbackReport(
         dry_run=True,
         from_epoch=present.at.epoch,
@@ -220,95 +224,99 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
     )
 
 
-def _compare(
+def _compare_with_checkpoint(
     job: CoordinatorContext, target: Manifest, requested: WaitReporter
-) -> list[RolledBack]:
+) -> list[RollbackResult]:
     # Only rows are compared, so their stream offsets need not agree.
     sent = replace(without_worker_state(target), aligned=True)
-    return _on_leaders(job, "compare", lambda port: port.compare(sent), requested)
+    return _call_all_leaders(job, "compare", lambda port: port.compare(sent), requested)
 
 
 @contextmanager
-def _checked(job: CoordinatorContext, epoch: int, skips: Skips) -> Iterator[tuple[Manifest, Skips]]:
+def _validate(
+    job: CoordinatorContext, epoch: int, skips: Skips
+) -> Iterator[tuple[Manifest, Skips]]:
     """Validate a rollback, and keep its checkpoint from pruning. Yield it with the ranges to skip."""
-    store = job.store.checkpoints("rollback")
-    target = store.manifest_of(epoch)
-    changed = differences(target.description, describe(job.layout.specs))
+    store = job.store.require_store("rollback")
+    target = store.manifest_at(epoch)
+    changed = find_incompatibilities(target.description, describe_model(job.layout.specs))
     if changed:
         raise IncompatibleModelError(store.url, changed)
-    if state_in(target) is None and any(target.positions.values()):
+    if read_worker_state(target) is None and any(target.positions.values()):
         raise SpecError(
             f"checkpoint {epoch} has no readable worker state, so training cannot resume from it; "
             "choose another checkpoint"
         )
-    with store.maintenance.pinned(target.at):
-        if store.without_damage(store.manifest_of(epoch), set()) is None:
+    with store.maintenance.pin_checkpoint(target.at):
+        if store.without_damage(store.manifest_at(epoch), set()) is None:
             raise NoCheckpointError(
                 f"checkpoint {epoch} is missing files; choose another checkpoint (see ps-admin list)"
             )
-        yield target, skips_from(job.plan, store, target, skips)
+        yield target, merge_skips(job.plan, store, target, skips)
 
 
-def _on_leaders(
+def _call_all_leaders(
     job: CoordinatorContext,
     what: str,
-    do: Callable[[ShardPort], RolledBack],
+    do: Callable[[ShardPort], RollbackResult],
     requested: WaitReporter,
-) -> list[RolledBack]:
-    led, extend = job.leaders.all(), while_progressing("load")
-    if len(led) < job.shards:
+) -> list[RollbackResult]:
+    led, extend = job.leaders.by_shard(), extend_while_progressing("load")
+    if len(led) < job.shard_count:
         raise ShardUnavailableError("a shard", "its leader is being replaced")
-    answers = job.fanout.each(
+    answers = job.fanout.call_all(
         what, led, lambda _, leader: do(leader.instance.port), LOAD_S, requested, extend
     )
-    answers.raise_first()
+    answers.raise_first_error()
     return list(answers.results.values())
 
 
-def _save(
+def _save_rollback(
     coordinator: Coordinator,
     target: Manifest,
     skips: Skips,
-    went: list[RolledBack],
+    went: list[RollbackResult],
     requested: WaitReporter,
 ) -> Manifest:
     job, checkpoints = coordinator.job, coordinator.checkpoints
     if not any(result.is_too_large for result in went):
         return _commit(job, lambda: checkpoints.commit_all(worker=target.worker, skips=skips))
-    requested.waits_for("new base snapshots to be written")
-    manifest = _rewrite(job, target, skips)
+    requested.report_waiting("new base snapshots to be written")
+    manifest = _commit_as_base_snapshots(job, target, skips)
     _restore_leaders(coordinator)
     return manifest
 
 
 def _restore_leaders(coordinator: Coordinator) -> None:
-    for shard in range(coordinator.job.shards):
-        coordinator.job.leaders.vacate(shard)
-        coordinator.leadership.ensure(shard, may_keep=False)
+    for shard in range(coordinator.job.shard_count):
+        coordinator.job.leaders.remove_leader(shard)
+        coordinator.leadership.ensure_leader(shard, may_keep=False)
 
 
-def _rewrite(job: CoordinatorContext, target: Manifest, skips: Skips) -> Manifest:
+def _commit_as_base_snapshots(job: CoordinatorContext, target: Manifest, skips: Skips) -> Manifest:
     """Commit the target as new base snapshots. No live copy of a shard is recent enough to lead after that."""
-    store, damaged = job.store.checkpoints("rollback"), set[str]()
-    source, convert = target, filter_for(target, job.layout.specs)
-    with store.compaction_abandoned(), store.maintenance_held():
+    store, damaged = job.store.require_store("rollback"), set[str]()
+    source, convert = target, build_reset_filter(target, job.layout.specs)
+    with store.compaction_canceled(), store.maintenance_paused():
         before, chains = store.chains, None
         while chains is None:
-            at = Cursor(job.epochs.next(), store.draw())
+            at = Cursor(job.epochs.next_epoch(), store.next_generation())
             try:
-                chains = store.restoring().reshard(source, job.shards, at, convert)
+                chains = store.make_restorer().reshard(source, job.shard_count, at, convert)
             except (CorruptFileError, FileMissingError) as error:
                 damaged.add(error.name)
                 if (intact := store.without_damage(target, damaged)) is None:
                     raise
                 source = intact
-        store.draw()  # see Restorer.reshard()
-        store.begin_chains(chains)
+        store.next_generation()  # see Restorer.reshard()
+        store.replace_chains(chains)
         kept = target.worker, skips, target.rows, target.event_ts_us
         try:
-            return _commit(job, lambda: store.commit(WrittenEpoch({}, 0, job.epochs.next(), *kept)))
+            return _commit(
+                job, lambda: store.commit(WrittenEpoch({}, 0, job.epochs.next_epoch(), *kept))
+            )
         except BaseException:
-            store.begin_chains(before)
+            store.replace_chains(before)
             raise
 
 

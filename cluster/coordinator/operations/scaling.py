@@ -33,7 +33,11 @@ def scale(
     workers, replicas = workers or fleet.workers, copies * parts if copies else fleet.replicas
     if replicas and not fleet.replicas:
         raise SpecError("this job does not serve; to add replicas, start it with trilith serve")
-    if replicas > fleet.replicas and not job.publishing.is_on and not job.publishing.checkpoint:
+    if (
+        replicas > fleet.replicas
+        and not job.publishing.is_enabled
+        and not job.publishing.checkpoint
+    ):
         raise SpecError(
             "cannot add replicas while publishing is paused without a checkpoint for them to load; "
             "resume publishing first"
@@ -43,15 +47,15 @@ def scale(
     deadline_s = max(_WAIT_S, job.plan.cluster.start_timeout_s)
     with (
         fleet.scaling(workers, replicas, deadline_s, requested) as commit,
-        coordinator.operations.alone(requested, None, timeout_s=_WAIT_S),
+        coordinator.operations.exclusive(requested, None, timeout_s=_WAIT_S),
         pause if workers < fleet.workers else nullcontext(),
     ):
-        job.store.check()  # partitions cannot be reassigned without the store
-        requested.changes()
+        job.store.renew_lease()  # partitions cannot be reassigned without the store
+        requested.mark_uncancelable()
         commit()
         job.members.resize(workers, replicas)
         job.lifecycle.woken.set()
-    return ScaleReport(workers, replicas // parts, len(job.ownership.owned()))
+    return ScaleReport(workers, replicas // parts, len(job.ownership.partition_owners()))
 
 
 def _check_count(name: str, count: int | None, most: int) -> None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
-from trilith.cluster.coordinator.reports import Checkpoint, PruneReport, checkpoint_of
+from trilith.cluster.coordinator.reports import Checkpoint, PruneReport, summarize_checkpoint
 from trilith.ps.store.maintenance import PAUSE_TIMEOUT_S
 from trilith.ps.store.names import LAST_GOOD, is_snapshot_name
 from trilith.ps.store.snapshots import create_snapshot as pin_snapshot
@@ -29,8 +29,8 @@ _POLL_S = 0.1
 
 def prepare_snapshot(coordinator: Coordinator, name: str, requested: WaitReporter) -> None:
     """Validate a snapshot name, and wait for any checkpoint in progress without blocking other operations."""
-    requested.waits_for("the store")
-    check_name(coordinator.job.store.checkpoints("a snapshot"), name)
+    requested.report_waiting("the store")
+    check_snapshot_name(coordinator.job.store.require_store("a snapshot"), name)
     await_checkpoint(coordinator, requested)
 
 
@@ -47,17 +47,17 @@ def create_snapshot(
     Raises NoStoreError, SpecError, JobBusyError, StoreError, ShardUnavailableError.
     """
     job = coordinator.job
-    store = job.store.checkpoints("a snapshot")
-    check_name(store, name)  # 1
+    store = job.store.require_store("a snapshot")
+    check_snapshot_name(store, name)  # 1
     with ExitStack() as pins:
         with paused_workers(job, "a snapshot", PAUSE_WORKERS_S, requested):  # 2
-            manifest = commit_present(coordinator, requested, forced=True)  # 3
-            pins.enter_context(store.maintenance.pinned(manifest.at))
-        requested.changes()
-        return pin(store, name, manifest.at.epoch, job.clock)  # 4
+            manifest = commit_current(coordinator, requested, forced=True)  # 3
+            pins.enter_context(store.maintenance.pin_checkpoint(manifest.at))
+        requested.mark_uncancelable()
+        return pin_checkpoint(store, name, manifest.at.epoch, job.clock)  # 4
 
 
-def commit_present(
+def commit_current(
     coordinator: Coordinator, requested: WaitReporter = NO_REPORTER, *, forced: bool = False
 ) -> Manifest:
     """Return a checkpoint of the shards' current state. The workers must be paused.
@@ -72,7 +72,7 @@ def commit_present(
         else checkpoints.commit(whole=True, requested=requested)
     )
     if manifest is None:
-        manifest = coordinator.job.store.checkpoints("a checkpoint").present()
+        manifest = coordinator.job.store.require_store("a checkpoint").require_newest()
     if not manifest.aligned:
         raise JobBusyError(
             "the shards have trained up to different stream offsets at model version "
@@ -81,13 +81,13 @@ def commit_present(
     return manifest
 
 
-def listed(store: CheckpointStore) -> list[Checkpoint]:
+def list_checkpoints(store: CheckpointStore) -> list[Checkpoint]:
     """Return all checkpoints, oldest first. Raises StoreUnavailableError."""
-    with store.reading() as catalog:
-        return [checkpoint_of(point) for point in catalog.checkpoints()]
+    with store.open_catalog() as catalog:
+        return [summarize_checkpoint(point) for point in catalog.checkpoints()]
 
 
-def check_name(store: CheckpointStore, name: str) -> None:
+def check_snapshot_name(store: CheckpointStore, name: str) -> None:
     """Raise SpecError if a snapshot name is invalid, reserved or taken. Raises StoreUnavailableError."""
     if not is_snapshot_name(name):
         raise SpecError(
@@ -97,30 +97,30 @@ def check_name(store: CheckpointStore, name: str) -> None:
         raise SpecError(
             f"the snapshot name {name!r} is reserved for the anomaly guard; choose another name"
         )
-    with store.reading() as catalog:
-        if name in catalog.survey().pins:
+    with store.open_catalog() as catalog:
+        if name in catalog.take_inventory().pins:
             raise SpecError(f"snapshot {name!r} already exists; choose another name")
 
 
-def pin(store: CheckpointStore, name: str, epoch: int, clock: Clock) -> Checkpoint:
+def pin_checkpoint(store: CheckpointStore, name: str, epoch: int, clock: Clock) -> Checkpoint:
     """Create a named snapshot of the first checkpoint at or after model version `epoch`.
 
     Not every model version has a checkpoint. Raises NoCheckpointError, StoreError.
     """
-    with store.reading() as catalog:
+    with store.open_catalog() as catalog:
         at = next((point.at for point in catalog.checkpoints() if point.at.epoch >= epoch), None)
         if at is None:
             raise NoCheckpointError(
                 f"store {store.url} has no checkpoint at or after model version {epoch}; check its status"
             )
-        with store.maintenance.pinned(at):
+        with store.maintenance.pin_checkpoint(at):
             pin_snapshot(catalog, name, at, now_us=clock.now_us())
-        return _named(catalog, name)
+        return _find_snapshot(catalog, name)
 
 
 def await_checkpoint(coordinator: Coordinator, requested: WaitReporter) -> None:
     """Wait for any checkpoint in progress. Call this before pausing workers, to keep the pause short."""
-    with coordinator.checkpoints.alone(requested):
+    with coordinator.checkpoints.exclusive(requested):
         pass
 
 
@@ -130,13 +130,13 @@ def await_maintenance(
     """Wait for a running compaction of the store to finish. The wait can be canceled."""
     by_s = job.clock.monotonic_s() + PAUSE_TIMEOUT_S
     while store.status().compacting and job.clock.monotonic_s() < by_s:
-        requested.waits_for("a compaction of the store to end")
+        requested.report_waiting("a compaction of the store to end")
         if job.lifecycle.stopped.wait(_POLL_S):
             break
-    requested.goes_on()
+    requested.end_wait()
 
 
-def pruned(store: CheckpointStore, *, dry_run: bool) -> PruneReport:
+def prune_store(store: CheckpointStore, *, dry_run: bool) -> PruneReport:
     found = store.prune(dry_run=dry_run)
     return PruneReport(
         dry_run=dry_run,
@@ -147,8 +147,8 @@ def pruned(store: CheckpointStore, *, dry_run: bool) -> PruneReport:
     )
 
 
-def _named(catalog: CheckpointCatalog, name: str) -> Checkpoint:
+def _find_snapshot(catalog: CheckpointCatalog, name: str) -> Checkpoint:
     for point in catalog.checkpoints():
         if name in point.pinned_by:
-            return checkpoint_of(point, name)
+            return summarize_checkpoint(point, name)
     raise NoCheckpointError(f"the checkpoint of snapshot {name!r} was deleted in the meantime")

@@ -32,38 +32,38 @@ class Webhook:
     def __init__(self, url: str) -> None:
         self._url = url
         self._host = urlsplit(url).hostname or "the webhook"
-        self._changing = threading.Condition()
-        self._waiting: deque[bytes] = deque(maxlen=_MOST_WAITING)
+        self._condition = threading.Condition()
+        self._queue: deque[bytes] = deque(maxlen=_MOST_WAITING)
         self._is_sending = False
         self._closed = threading.Event()
 
-    def tell(self, event: Mapping[str, object]) -> None:
-        with self._changing:
-            self._waiting.append(json.dumps(event).encode())
+    def post(self, event: Mapping[str, object]) -> None:
+        with self._condition:
+            self._queue.append(json.dumps(event).encode())
             if self._is_sending or self._closed.is_set():
                 return
             self._is_sending = True
-        threading.Thread(target=self._send, name="webhook", daemon=True).start()
+        threading.Thread(target=self._send_queued, name="webhook", daemon=True).start()
 
     def close(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for the queued events to be posted, and drop the rest."""
-        with self._changing:
-            self._changing.wait_for(lambda: not self._is_sending, timeout_s)
+        with self._condition:
+            self._condition.wait_for(lambda: not self._is_sending, timeout_s)
         self._closed.set()
 
-    def _send(self) -> None:
+    def _send_queued(self) -> None:
         while True:
-            with self._changing:
-                if not self._waiting or self._closed.is_set():
+            with self._condition:
+                if not self._queue or self._closed.is_set():
                     self._is_sending = False
-                    self._changing.notify_all()
+                    self._condition.notify_all()
                     return
-                event = self._waiting.popleft()
-            self._post(event)
+                event = self._queue.popleft()
+            self._post_with_retries(event)
 
-    def _post(self, event: bytes) -> None:
+    def _post_with_retries(self, event: bytes) -> None:
         for pause_s in (*_PAUSES_S, None):
-            fault = _attempt(self._url, event)
+            fault = _post_once(self._url, event)
             if fault is None:
                 return
             if pause_s is None or self._closed.wait(pause_s):
@@ -71,7 +71,7 @@ class Webhook:
         logger.warning("could not post the guard's event to %s: %s", self._host, fault)
 
 
-def _attempt(url: str, event: bytes) -> str | None:
+def _post_once(url: str, event: bytes) -> str | None:
     """Post an event once. Return the reason for a failure, or None."""
     request = urllib.request.Request(  # noqa: S310  # the job file allows http and https only
         url, event, {"Content-Type": "application/json", "User-Agent": "trilith"}

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, NoReturn
 from trilith.base.errors import ShardUnavailableError, SpecError
 from trilith.base.machine import available_cpus, memory_limit_bytes
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
-from trilith.cluster.fleet.job_processes import make_replica, make_worker, stop_together
+from trilith.cluster.fleet.job_processes import make_replica, make_worker, stop_replicas
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.local_shard import LocalShard
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.tasks import run_in_place
+from trilith.ps.store.tasks import run_tasks_serially
 from trilith.ps.table.memory import rows_budget
 
 if TYPE_CHECKING:
@@ -141,7 +141,7 @@ class LocalFleet:
         self._servers: dict[str, ShardServer] = {}
         self.replicas = replicas
         self.stops_at_checkpoints = True
-        self.run_store_tasks: RunTasks = run_in_place
+        self.run_store_tasks: RunTasks = run_tasks_serially
         self._workers: list[LocalWorker] = []
         self._replicas: list[ReplicaProcess] = []
         self.impressions: AppendRecords | None = None
@@ -154,14 +154,16 @@ class LocalFleet:
 
     def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
         del deadline_s
-        requested.goes_on()
+        requested.end_wait()
         for shard in range(len(self._instances), shards):
             names = [
                 f"shard-{shard}.{instance}" for instance in range(1 + self._plan.train.standbys)
             ]
-            self._instances.append(tuple(LocalInstance(name, self._server(name)) for name in names))
+            self._instances.append(
+                tuple(LocalInstance(name, self._create_server(name)) for name in names)
+            )
 
-    def capacity_for(self, shards: int) -> str | None:
+    def describe_capacity(self, shards: int) -> str | None:
         """Return None, because local shards need no cluster capacity."""
         del shards
         return None
@@ -179,7 +181,7 @@ class LocalFleet:
             "restart this job, or start it with --cluster"
         )
 
-    def let_go(self) -> None:
+    def stop_restarting(self) -> None:
         """Do nothing, because a single-process job never restarts its components."""
 
     def worker_process(self, worker: int) -> str | None:
@@ -193,20 +195,20 @@ class LocalFleet:
     def shared_cpus(self) -> int:
         return available_cpus()
 
-    def absent(self) -> Mapping[str, str]:
+    def down_reasons(self) -> Mapping[str, str]:
         """Return an empty mapping, because a single-process job has no separate processes that could be down."""
         return {}
 
-    def nudge(self) -> None:
+    def request_heartbeat(self) -> None:
         for worker in self._workers:
-            worker.loop.nudge()
+            worker.loop.request_heartbeat()
         for replica in self._replicas:
-            replica.nudge()
+            replica.request_heartbeat()
         with self._changed:
             self._changed.notify_all()
 
     def wait_for_change(self, timeout_s: float) -> bool:
-        """Wait until a worker exits or nudge() is called. Return False on timeout."""
+        """Wait until a worker exits or request_heartbeat() is called. Return False on timeout."""
         with self._changed:
             return self._changed.wait(timeout_s)
 
@@ -234,13 +236,13 @@ class LocalFleet:
         from trilith.ps.net.access import DataAccess
 
         plan = coordinator.plan
-        access = DataAccess.draw(self._clock, encrypt=False) if plan.serve.parts > 1 else None
+        access = DataAccess.generate(self._clock, encrypt=False) if plan.serve.parts > 1 else None
         for number in range(self.replicas):
             replica = make_replica(
                 plan,
                 number,
-                connect=self.reach,
-                coordination=_UntilClosed(coordinator),
+                connect=self.connect,
+                coordination=_KeepServing(coordinator),
                 store=None,
                 checkpoints=None if plan.store is None else open_location(plan.store.url),
                 clock=self._clock,
@@ -256,13 +258,13 @@ class LocalFleet:
         for replica in self._replicas:
             replica.replica.wait_ready(_FIRST_BASE_S)
 
-    def adopt_replicas(
+    def reuse_replicas(
         self,
         coordinator: Coordinator,
         hand_over: Callable[[Plan, ReplicaCoordination, Connect], list[ReplicaProcess]],
     ) -> None:
         """Reuse the replicas that were serving while this process waited for the checkpoint store lock."""
-        self._replicas = hand_over(coordinator.plan, _UntilClosed(coordinator), self.reach)
+        self._replicas = hand_over(coordinator.plan, _KeepServing(coordinator), self.connect)
 
     def start_workers(self, coordinator: Coordinator, stop: threading.Event) -> None:
         """Start the workers, which train until the coordinator says to exit or `stop` is set."""
@@ -273,7 +275,7 @@ class LocalFleet:
                     number,
                     workers=self.workers,
                     staleness=0,
-                    connect=self.reach,
+                    connect=self.connect,
                     coordination=coordinator,
                     clock=self._clock,
                     node=self._node,
@@ -287,14 +289,14 @@ class LocalFleet:
         for worker in self._workers:
             worker.start(stop, self._changed)
 
-    def reach(self, leader: Leader, shards: int) -> LocalShard:
+    def connect(self, leader: Leader, shards: int) -> LocalShard:
         """Connect to a shard's leader. Raises ShardUnavailableError if that server has been shut down."""
-        return self._reach(leader.address, leader.shard, shards, leader.generation)
+        return self._connect_to_shard(leader.address, leader.shard, shards, leader.generation)
 
     def restart(self, instance: LocalInstance) -> None:
         """Replace a killed shard server with an empty one, which the coordinator then restores."""
-        instance.port = self._server(instance.name)
-        self.nudge()
+        instance.port = self._create_server(instance.name)
+        self.request_heartbeat()
 
     def stop_workers(self) -> bool:
         """Wait for the workers to exit. Return False on timeout."""
@@ -303,17 +305,17 @@ class LocalFleet:
 
     def close(self) -> None:
         """Stop the replicas and shard servers. Digests can still be computed afterward."""
-        stop_together(self._replicas)
+        stop_replicas(self._replicas)
         for instances in self._instances:
             for instance in instances:
                 instance.port.close()
 
-    def _server(self, name: str) -> ShardServer:
+    def _create_server(self, name: str) -> ShardServer:
         store = self._plan.store
         server = ShardServer(
             name,
             open_store=None if store is None else partial(open_location, store.url),
-            connect=self._reach,
+            connect=self._connect_to_shard,
             clock=self._clock,
             node=f"{self._node}, process {os.getpid()}",
             limits=self._limits,
@@ -324,7 +326,7 @@ class LocalFleet:
         self._servers[name] = server
         return server
 
-    def _reach(
+    def _connect_to_shard(
         self, address: str, shard: int, shards: int, generation: int | None = None
     ) -> LocalShard:
         server = self._servers.get(address)
@@ -333,7 +335,7 @@ class LocalFleet:
         return LocalShard(server, shard, shards, generation)
 
 
-class _UntilClosed:
+class _KeepServing:
     """A coordinator wrapper that never tells replicas to stop, so that they keep serving after training ends."""
 
     def __init__(self, coordinator: Coordinator) -> None:

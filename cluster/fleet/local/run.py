@@ -7,18 +7,18 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.contexts import Closing
+from trilith.base.contexts import CloseOnExit
 from trilith.base.errors import StoreError, StoreUnavailableError
 from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.coordinator import Coordinator
-from trilith.cluster.coordinator.operations.retirement import Retirement
+from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
 from trilith.cluster.errors import RunError, UnsavedError
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.cluster.fleet.job_ports import JobPorts
-from trilith.cluster.fleet.job_processes import stop_together
+from trilith.cluster.fleet.job_processes import stop_replicas
 from trilith.cluster.fleet.local.local_fleet import LocalFleet
 from trilith.cluster.fleet.running_job import RunningJob
-from trilith.cluster.status_page.incidents import Incidents
+from trilith.cluster.status_page.incidents import IncidentLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,7 +43,7 @@ _WHOLE_S = 3_600.0
 _SERVING_S = 60.0
 
 
-class LocalRun(Closing):
+class LocalRun(CloseOnExit):
     """A job that runs in a single process, where it trains the model and optionally serves it.
 
     With a store, it resumes from the newest checkpoint. Call start_servers(), run() and close() from one
@@ -81,8 +81,8 @@ class LocalRun(Closing):
         self._clock = clock
         self._on_progress = on_progress
         start_tracing(plan.tracing, plan.name)  # before servers and clients are created
-        incidents = Incidents(clock)
-        self._notify = incidents.beside(notify or (lambda _: None))
+        incidents = IncidentLog(clock)
+        self._notify = incidents.wrap_notify(notify or (lambda _: None))
         self.fleet = LocalFleet(
             plan,
             clock,
@@ -91,7 +91,7 @@ class LocalRun(Closing):
             on_scored=on_scored,
             open_stream=open_stream,
         )
-        self._waiting = waiting if waiting and waiting.replicas else None
+        self._waiting_process = waiting if waiting and waiting.replicas else None
         # A process that waited for the lease already has its serving ports.
         own: tuple[Service, ...] = ("admin", "events") if waiting else ("admin", "events", "serve")
         self._ports = JobPorts(plan, *own)
@@ -107,15 +107,15 @@ class LocalRun(Closing):
                 prepare()
                 # prepare() may take minutes, so renew and check the lease.
                 with suppress(StoreUnavailableError):
-                    self.coordinator.job.store.check()
+                    self.coordinator.job.store.renew_lease()
             self.job = RunningJob(
                 self.coordinator,
                 incidents,
-                lambda: None if self._loop is None else self._loop.joining,
+                lambda: None if self._loop is None else self._loop.join_status,
             )
         except BaseException:
             self._ports.release()
-            self.coordinator.abandon(0.0)
+            self.coordinator.simulate_crash(0.0)
             self.coordinator.job.store.close()
             raise
         self._loop = ClosedLoop(plan, clock, self._notify) if serve else None
@@ -163,15 +163,15 @@ class LocalRun(Closing):
             return
         # Seal an epoch of the new generation, from which the replicas can follow.
         self.coordinator.checkpoints.seal()
-        if self._waiting is not None:
-            self.fleet.adopt_replicas(self.coordinator, self._waiting.hand_over)
+        if self._waiting_process is not None:
+            self.fleet.reuse_replicas(self.coordinator, self._waiting_process.hand_over)
             return
         self._ports.release("serve")
         self.fleet.start_replicas(self.coordinator)
         for replica in self.fleet.replica_processes:
             replica.wait_serving(_SERVING_S)
 
-    def leave(self, notice_s: float) -> None:
+    def stop_serving(self, notice_s: float) -> None:
         """Stop serving and free the ports and event streams for the next process. Training continues.
         Thread-safe.
 
@@ -179,7 +179,7 @@ class LocalRun(Closing):
         2. The servers finish the requests in flight and write their impressions.
         3. The events service and the joiner stop.
         """
-        stop_together(self.fleet.replica_processes, notice_s)  # 1, 2
+        stop_replicas(self.fleet.replica_processes, notice_s)  # 1, 2
         if self._loop is not None:
             self._loop.close()  # 3
 
@@ -192,10 +192,10 @@ class LocalRun(Closing):
         """
         stop = stop or threading.Event()
         self._start()
-        self.job.begin()
+        self.job.mark_training_started()
         self._reported_s = self._clock.monotonic_s()
         self.fleet.start_workers(self.coordinator, stop)
-        failure = self._follow(stop, hold=hold)
+        failure = self._monitor_training(stop, hold=hold)
         if failure is not None and hold:
             raise failure
         progress = self._finish(to_end=failure is None and not stop.is_set())
@@ -203,25 +203,25 @@ class LocalRun(Closing):
             raise failure
         return progress
 
-    def hold(self, stop: threading.Event) -> None:
+    def serve_until_stopped(self, stop: threading.Event) -> None:
         """After a source error, keep serving and accepting admin commands until `stop` is set.
 
         If the source fails again after a rollback, that is logged.
         """
-        reported = self.coordinator.failure
+        reported = self.coordinator.failed_heartbeat
         while not stop.is_set():
-            failure = self.coordinator.failure
+            failure = self.coordinator.failed_heartbeat
             if failure is not None and (
                 reported is None or failure.generation != reported.generation
             ):
                 self._notify(str(failure.error))
             reported = failure
-            self._raise_if_over()
-            self._pause()
+            self._raise_if_failed()
+            self._report_and_wait()
         self._finish()
 
     def progress(self) -> RunProgress:
-        self.job.look()
+        self.job.refresh_table_stats()
         return self.job.progress(ended=self.coordinator.is_finished)
 
     def digest(self) -> str:
@@ -236,7 +236,7 @@ class LocalRun(Closing):
         self._ports.release()
         self.job.stop_admin()
         if not self.coordinator.job.lifecycle.stopped.is_set():
-            self.coordinator.abandon(0.0)
+            self.coordinator.simulate_crash(0.0)
         self.coordinator.job.store.close()
         self.fleet.close()
         if (waiting := self.coordinator.plan.train.waiting) is not None:
@@ -248,29 +248,29 @@ class LocalRun(Closing):
         if self._is_started:
             return
         self._is_started = True
-        self.coordinator.start(Retirement(self.coordinator).step)
-        self.coordinator.wait_whole(_WHOLE_S)
+        self.coordinator.start(OffsetRetirement(self.coordinator).step)
+        self.coordinator.wait_for_leaders(_WHOLE_S)
 
-    def _follow(self, stop: threading.Event, *, hold: bool) -> Exception | None:
+    def _monitor_training(self, stop: threading.Event, *, hold: bool) -> Exception | None:
         """Report progress until the stream ends or `stop` is set. Return a worker's error, if one fails."""
         while not stop.is_set():
-            failure = self.coordinator.failure
+            failure = self.coordinator.failed_heartbeat
             if failure is not None:
                 return failure.error or RunError(f"worker {failure.worker} failed")
-            self._raise_if_over()
+            self._raise_if_failed()
             if self.coordinator.is_finished and not hold:
                 return None
-            self._pause()
+            self._report_and_wait()
         return None
 
-    def _pause(self) -> None:
+    def _report_and_wait(self) -> None:
         now_s = self._clock.monotonic_s()
         if self._on_progress is not None and now_s - self._reported_s >= _PROGRESS_INTERVAL_S:
             self._reported_s = now_s
             self._on_progress(self.progress())
         self.coordinator.job.members.wait_for_heartbeat(_POLL_S)
 
-    def _raise_if_over(self) -> None:
+    def _raise_if_failed(self) -> None:
         error = self.coordinator.job.lifecycle.replaced or self.coordinator.schedule.state_error
         if error is None:
             unreported = self.fleet.worker_error

@@ -24,7 +24,7 @@ from trilith.base.errors import (
 )
 from trilith.cluster.admin.errors import AdminStartError
 from trilith.cluster.errors import RunError
-from trilith.cluster.fleet.job_processes import make_replica, stop_together
+from trilith.cluster.fleet.job_processes import make_replica, stop_replicas
 from trilith.ingest.events_service.relay import EventsRelay
 from trilith.job.errors import ClusterError
 from trilith.job.model_spec import TrainedModel
@@ -33,12 +33,12 @@ from trilith.model.errors import ModelError
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.net.routing_table import RoutingTable
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.inventory import age_order
+from trilith.ps.store.inventory import age_sort_key
 from trilith.ps.store.lease import current_holder
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.serving_record import ServingRecord, read_serving_record
-from trilith.ps.store.snapshots import is_held
+from trilith.ps.store.snapshots import is_publishing_paused
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import DesiredReplicaState
 from trilith.serving.replica.store_replication import StoreReplication
@@ -106,7 +106,7 @@ class WaitingProcess:
         return self
 
     def __exit__(self, *_: object) -> None:
-        stop_together(self.replicas)
+        stop_replicas(self.replicas)
         self._stack.close()
 
     def wait(
@@ -122,7 +122,7 @@ class WaitingProcess:
             now_s = self._clock.monotonic_s()
             if now_s >= poll_s:
                 poll_s = now_s + _CHECKPOINT_S
-                self._look(stop, on_serving)
+                self._poll_store(stop, on_serving)
             try:
                 holder = current_holder(self._location, self._clock.now_us())
                 if holder is None and not stop.is_set():
@@ -130,7 +130,9 @@ class WaitingProcess:
                     return take()
                 free_since_s = None
                 if holder is not None:
-                    self._report("lease", f"{holder} is training; this process waits for the lease")
+                    self._notify_if_changed(
+                        "lease", f"{holder} is training; this process waits for the lease"
+                    )
             except StoreInUseError:
                 free_since_s = None  # another waiting process was faster
             except (AdminStartError, ServerStartError):
@@ -139,7 +141,7 @@ class WaitingProcess:
             except StoreUnavailableError as error:
                 if not self.replicas:
                     raise
-                self._report("lease", f"{error}; serving the weights already loaded")
+                self._notify_if_changed("lease", f"{error}; serving the weights already loaded")
             stop.wait(_LEASE_S if self._location.is_local else _CHECKPOINT_S)
         return None
 
@@ -153,7 +155,7 @@ class WaitingProcess:
             )
         self._fleet = coordination, connect
         for replica in self.replicas:
-            replica.nudge()
+            replica.request_heartbeat()
         return list(self.replicas)
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
@@ -172,61 +174,71 @@ class WaitingProcess:
             raise ShardUnavailableError(leader.address, "this process is not training yet")
         return self._fleet[1](leader, shards)
 
-    def _look(self, stop: threading.Event, on_serving: Callable[[], None]) -> None:
+    def _poll_store(self, stop: threading.Event, on_serving: Callable[[], None]) -> None:
         """Load the newest published weights from the checkpoint store, starting the replicas if necessary."""
         if not self.replicas:
             newest = CheckpointCatalog(self._location).newest_intact()
-            if newest is not None and newest.holds_all_shards and self._begin(newest, stop):
+            if (
+                newest is not None
+                and newest.holds_all_shards
+                and self._start_replicas(newest, stop)
+            ):
                 on_serving()
             return
         try:
             self._read_models()
-            if not self._heeds_hold():
+            if not self._apply_hold_if_any():
                 for follower in self._followers:
                     follower.catch_up()
         except PsError as error:
-            self._report("weights", f"keeping the current weights: {_why_stale(error)}")
+            self._notify_if_changed(
+                "weights", f"keeping the current weights: {_stale_reason(error)}"
+            )
 
-    def _heeds_hold(self) -> bool:
+    def _apply_hold_if_any(self) -> bool:
         """Return whether publishing is paused or held, and if so serve the checkpoint for that."""
         catalog, held = CheckpointCatalog(self._location), self._record.held
         found = [] if held is None or held.checkpoint is None else [held.checkpoint]
-        if is_held(self._location):  # earlier releases record a hold only by this snapshot
+        if is_publishing_paused(
+            self._location
+        ):  # earlier releases record a hold only by this snapshot
             found += [
                 snapshot.manifest.at
                 for snapshot in catalog.snapshots()
                 if snapshot.name == LAST_GOOD
             ]
-        at = min(found, key=age_order, default=None)
+        at = min(found, key=age_sort_key, default=None)
         if at is not None and at != self._held_at:
             self._held_at = None
             manifest = catalog.read(at)
-            self._load(catalog.chain_without(manifest, ()) or manifest)
+            self._load_into_replicas(catalog.manifest_without(manifest, ()) or manifest)
         self._held_at, holds = at, held is not None or at is not None
         for replica in self.replicas:
             replica.replica.is_held = holds
         return holds
 
-    def _begin(self, newest: Manifest, stop: threading.Event) -> bool:
+    def _start_replicas(self, newest: Manifest, stop: threading.Event) -> bool:
         """Create the replicas and listen once they are ready. Return False if the checkpoint is damaged."""
-        plan = self._plan = self._plan.fitted(TrainedModel(newest.description))
+        plan = self._plan = self._plan.with_stored_model(TrainedModel(newest.description))
         self._read_models()
         if self._record.held is not None and self._record.held.checkpoint is None:
-            self._report("weights", "nothing is served until publishing resumes")
+            self._notify_if_changed("weights", "nothing is served until publishing resumes")
             return False
         for number in range(plan.serve.replicas):
             self._add_replica(number)
         try:
-            if not self._heeds_hold():
-                self._load(newest)
+            if not self._apply_hold_if_any():
+                self._load_into_replicas(newest)
         except (CorruptFileError, FileMissingError, NoCheckpointError) as error:
             # The lease holder will write a new checkpoint or fall back to an older one.
-            self._report("weights", f"{error}; nothing is served until there is another checkpoint")
-            stop_together(self.replicas)
+            self._notify_if_changed(
+                "weights", f"{error}; nothing is served until there is another checkpoint"
+            )
+            stop_replicas(self.replicas)
             del self.replicas[:], self._followers[:]
             return False
         # If another model was promoted, wait for it, so that the job's own model serves no request.
-        while any(map(self._awaits_live, self.replicas)) and not stop.wait(_LEASE_S / 4):
+        while any(map(self._is_awaiting_live, self.replicas)) and not stop.wait(_LEASE_S / 4):
             pass
         for replica in self.replicas:
             replica.listen()
@@ -244,24 +256,24 @@ class WaitingProcess:
             clock=self._clock,
             node=socket.gethostname(),
             notice_s=0.0,
-            impressions=self._impressions,
+            impressions=self._impression_sink,
         )
         self.replicas.append(replica)
         replica.start_without_listening()
         stored = StoredBlocks(self._location, model=specs[0].model, clock=self._clock)
         self._followers.append(StoreReplication(replica.replica, stored))
 
-    def _awaits_live(self, replica: ReplicaProcess) -> bool:
-        return replica.hello().models.version != self._models.version or replica.awaits_live
+    def _is_awaiting_live(self, replica: ReplicaProcess) -> bool:
+        return replica.hello().models.version != self._models.version or replica.is_loading_live
 
-    def _load(self, manifest: Manifest) -> None:
+    def _load_into_replicas(self, manifest: Manifest) -> None:
         for replica in self.replicas:
             Checkpoint(self._plan, self._location, manifest, self._notify).load_into(
                 replica.replica
             )
 
     @cached_property
-    def _impressions(self) -> AppendRecords | None:
+    def _impression_sink(self) -> AppendRecords | None:
         plan, settings = self._plan, self._plan.serve.impressions
         if plan.open_topic is not None:
             return plan.open_topic()
@@ -283,19 +295,19 @@ class WaitingProcess:
                 replace(plan.follow_model(source), added=source.added) for source in record.sources
             ]
         except (PsError, ClusterError, ModelError) as error:
-            self._report("models", f"cannot load the list of served models yet: {error}")
+            self._notify_if_changed("models", f"cannot load the list of served models yet: {error}")
             return
         live = record.live or plan.name
         self._models = ServedModels(record.version, live, dict(record.shares), tuple(followed))
 
-    def _report(self, topic: str, message: str) -> None:
+    def _notify_if_changed(self, topic: str, message: str) -> None:
         """Log a message unless it repeats the last one on this topic."""
         if self._reported.get(topic) != message:
             self._reported[topic] = message
             self._notify(message)
 
 
-def _why_stale(error: PsError) -> str:
+def _stale_reason(error: PsError) -> str:
     if isinstance(error, NoCheckpointError):
         return "the training process uses different features than this job file"
     return str(error)

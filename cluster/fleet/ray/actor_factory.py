@@ -16,7 +16,7 @@ import ray
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
-from trilith.cluster.fleet.ray.actors import make_events
+from trilith.cluster.fleet.ray.actors import make_events_actor
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.events_actor import EventsActor
 from trilith.cluster.fleet.ray.shard_actor import JobShardActor, set_up_process
@@ -30,7 +30,7 @@ from trilith.ps.net.remote import RemoteShard
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.store.opening import open_location
 from trilith.serving.actor import ReplicaActor
-from trilith.serving.server.port_claims import shared_within
+from trilith.serving.server.port_claims import reserve_ports
 from trilith.worker.actor import WorkerActor
 
 if TYPE_CHECKING:
@@ -71,12 +71,12 @@ class JobActorFactory:
     run: int = 0
     learned: TrainedModel | None = None
 
-    def rows_bytes(self, shards: int) -> int | None:
+    def shard_memory_limit_bytes(self, shards: int) -> int | None:
         """Return the default memory limit of each of `shards` shards, whose resources must be reserved."""
         plan = self.job.config()
-        return shared_rows_budget(plan, shards, _machines(plan, shards))
+        return shared_rows_budget(plan, shards, _machine_memory_and_roles(plan, shards))
 
-    def shard(self, instance: str) -> tuple[type, tuple[Any, ...]]:
+    def shard_actor_spec(self, instance: str) -> tuple[type, tuple[Any, ...]]:
         plan = self.job.config()
         # A job that does not serve cannot get replicas later. The log always holds its newest block.
         has_readers = plan.cluster.replicas or plan.cluster.standbys
@@ -91,23 +91,36 @@ class JobActorFactory:
         )
         return JobShardActor, (spec, plan.shards[0])
 
-    def worker(self, number: int) -> tuple[type, tuple[Any, ...]]:
-        return WorkingWorker, (self.job, self._known(), self.access, self._events_at, number)
+    def worker_spec(self, number: int) -> tuple[type, tuple[Any, ...]]:
+        return WorkingWorker, (
+            self.job,
+            self._require_model(),
+            self.access,
+            self._events_address,
+            number,
+        )
 
-    def replica(self, number: int) -> tuple[type, tuple[Any, ...]]:
-        arguments = self.job, self._known(), self.access, self._events_at, number, self.run
+    def replica_spec(self, number: int) -> tuple[type, tuple[Any, ...]]:
+        arguments = (
+            self.job,
+            self._require_model(),
+            self.access,
+            self._events_address,
+            number,
+            self.run,
+        )
         return ServingReplica, arguments
 
     def make_events(self, place: EventsPlace) -> ActorHandle:
         """Get or create the Ray actor that runs the events service. Raises MachineGoneError."""
         needs = self.job.config().cluster.resources.events
-        return make_events(self.job.name, EventsActor, (self.job,), needs, place.node_id())
+        return make_events_actor(self.job.name, EventsActor, (self.job,), needs, place.node_id())
 
     @property
-    def _events_at(self) -> str | None:
+    def _events_address(self) -> str | None:
         return None if self.events is None else self.events.address
 
-    def _known(self) -> TrainedModel:
+    def _require_model(self) -> TrainedModel:
         if self.learned is None:
             raise RuntimeError(
                 "cannot create a worker or replica actor before the coordinator has chosen the model "
@@ -147,14 +160,14 @@ class ServingReplica(ReplicaActor):
     ) -> None:
         """Create the replica and start it. Raises job-file errors or ServerStartError."""
         set_up_process(self)
-        self._plan = plan = job.config().fitted(learned)
+        self._plan = plan = job.config().with_stored_model(learned)
         self._claims = ExitStack()
         start_tracing(plan.tracing, plan.name)
         warm_up(plan, duty="replica")
         context = ray.get_runtime_context()
-        config = replace(plan.serve.server(number), hang_timeout_s=plan.cluster.hang_timeout_s)
+        config = replace(plan.serve.for_replica(number), hang_timeout_s=plan.cluster.hang_timeout_s)
         if config.parts == 1 and not config.is_multiprocess:
-            config = shared_within(f"{plan.name} at {context.gcs_address}", config, self._claims)
+            config = reserve_ports(f"{plan.name} at {context.gcs_address}", config, self._claims)
         super().__init__(partial(_make_replica, plan, config, access, events_at, number, run))
         if run or (config.shares_port and context.was_current_actor_reconstructed):
             self._process.start_when_ready()
@@ -165,9 +178,9 @@ class ServingReplica(ReplicaActor):
         """Return the replica's state for `trilith serve --replace`, in a format that any release reads."""
         process, serve = self._process, self._plan.serve
         return {
-            "is_answering": process.is_answering,
+            "is_answering": process.is_serving,
             "is_behind": process.is_behind,
-            "stop_s": process.stop_s,
+            "stop_s": process.max_stop_s,
             "parts": serve.parts,
             "processes": serve.processes or 1,
         }
@@ -176,15 +189,15 @@ class ServingReplica(ReplicaActor):
         self._process.stay_behind()
 
 
-def node() -> tuple[str, str]:
+def node_name_and_address() -> tuple[str, str]:
     """Return this machine's display name and its address in the cluster."""
     address: str = ray.util.get_node_ip_address()
     return f"{socket.gethostname()} ({address})", address
 
 
-def _machines(plan: JobConfig, shards: int) -> list[tuple[int, list[str]]]:
+def _machine_memory_and_roles(plan: JobConfig, shards: int) -> list[tuple[int, list[str]]]:
     """Return the memory that each machine offers to Ray, and the roles of the job's processes on it."""
-    placed = Spreader(plan.name, plan.serve.parts).placed()
+    placed = Spreader(plan.name, plan.serve.parts).placed_processes()
     # Surplus shards stop soon after a resharding.
     placed = [group for group in placed if group.role != "shard" or int(group.number) < shards]
     return [
@@ -205,7 +218,7 @@ def _machines(plan: JobConfig, shards: int) -> list[tuple[int, list[str]]]:
 def _make_worker(
     job: JobText, learned: TrainedModel, access: DataAccess, events_at: str | None, number: int
 ) -> WorkerLoop:
-    plan, clock = job.plan(events_at).fitted(learned), SystemClock()
+    plan, clock = job.plan(events_at).with_stored_model(learned), SystemClock()
     start_tracing(plan.tracing, plan.name)
     warm_up(plan, duty="worker")
     return make_worker(
@@ -213,10 +226,10 @@ def _make_worker(
         number,
         workers=max(plan.cluster.workers, number + 1),  # scaling adds workers beyond the plan
         staleness=plan.cluster.staleness,
-        connect=partial(_connect, access, clock),
+        connect=partial(_connect_to_shard, access, clock),
         coordination=ActorCoordination(job.name, clock, plan.cluster.hang_timeout_s),
         clock=clock,
-        node=node()[0],
+        node=node_name_and_address()[0],
     )
 
 
@@ -228,12 +241,12 @@ def _make_replica(
     number: int,
     run: int,
 ) -> ReplicaProcess:
-    clock, (name, address) = SystemClock(), node()
+    clock, (name, address) = SystemClock(), node_name_and_address()
     store = None if plan.store is None else open_location(plan.store.url)
     return make_replica(
         plan,
         number,
-        connect=partial(_connect, access, clock),
+        connect=partial(_connect_to_shard, access, clock),
         config=config,
         coordination=ActorCoordination(plan.name, clock, plan.cluster.hang_timeout_s, run),
         store=store,
@@ -241,13 +254,13 @@ def _make_replica(
         clock=clock,
         node=name,
         node_ip=address,
-        impressions=_impressions(plan, events_at),
+        impressions=_make_impression_sink(plan, events_at),
         access=access,
         events_at=events_at,
     )
 
 
-def _impressions(plan: JobConfig, events_at: str | None) -> AppendRecords | None:
+def _make_impression_sink(plan: JobConfig, events_at: str | None) -> AppendRecords | None:
     """Return a function that appends impressions durably, or None if the job does not log them."""
     settings = plan.serve.impressions
     if plan.open_topic is not None:
@@ -263,7 +276,7 @@ def _impressions(plan: JobConfig, events_at: str | None) -> AppendRecords | None
     return append
 
 
-def _connect(access: DataAccess, clock: Clock, leader: Leader, shards: int) -> RemoteShard:
+def _connect_to_shard(access: DataAccess, clock: Clock, leader: Leader, shards: int) -> RemoteShard:
     return RemoteShard(
         leader.address,
         leader.shard,

@@ -14,14 +14,14 @@ from ray.util.scheduling_strategies import (
     PlacementGroupSchedulingStrategy,
 )
 
-from trilith.cluster.fleet.ray.internals import begun_actors, quiet_class_loading
+from trilith.cluster.fleet.ray.internals import live_actors, quiet_class_loading
 from trilith.cluster.fleet.ray.names import (
     NAMESPACE,
-    belongs_to,
+    belongs_to_job,
     coordinator_name,
     events_name,
 )
-from trilith.cluster.fleet.ray.placement import node_of
+from trilith.cluster.fleet.ray.placement import group_node_id
 from trilith.job.schema.operator_sections import ResourcesSection
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ _WATCHFUL = {"RAY_timeout_ms_task_wait_for_death_info": "20"}
 _NEXT_TO_NOTHING = ResourcesSection(num_cpus=0, memory_bytes=1 << 20)
 
 
-def make_member(
+def make_member_actor(
     name: str,
     actor: type,
     args: tuple[Any, ...],
@@ -52,7 +52,7 @@ def make_member(
     strategy = PlacementGroupSchedulingStrategy(
         placement_group=get_placement_group(room), placement_group_bundle_index=bundle
     )
-    return _make(actor, args, needs, name, _THREADS, strategy)
+    return _create_actor(actor, args, needs, name, _THREADS, strategy)
 
 
 def make_coordinator(
@@ -69,16 +69,16 @@ def make_coordinator(
         strategy = PlacementGroupSchedulingStrategy(get_placement_group(name), 0)
     else:
         needs = _NEXT_TO_NOTHING
-        strategy = NodeAffinitySchedulingStrategy(node_of(name), soft=True)
-    return _make(actor, args, needs, name, _COORDINATOR_THREADS, strategy, _WATCHFUL)
+        strategy = NodeAffinitySchedulingStrategy(group_node_id(name), soft=True)
+    return _create_actor(actor, args, needs, name, _COORDINATOR_THREADS, strategy, _WATCHFUL)
 
 
-def make_events(
+def make_events_actor(
     job: str, actor: type, args: tuple[Any, ...], needs: ResourcesSection, node_id: str
 ) -> ActorHandle:
     """Get or create the events service's actor, pinned to one machine."""
     strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
-    return _make(actor, args, needs, events_name(job), _THREADS, strategy)
+    return _create_actor(actor, args, needs, events_name(job), _THREADS, strategy)
 
 
 def find_coordinator(job: str) -> ActorHandle | None:
@@ -93,36 +93,36 @@ def find_actor(name: str) -> ActorHandle | None:
         return None
 
 
-def held_here(needs: ResourcesSection) -> tuple[str, dict[str, float]]:
+def local_actor_resources(needs: ResourcesSection) -> tuple[str, dict[str, float]]:
     """Return this machine's ID and an actor's resources, as plain values that any release can read."""
-    return ray.get_runtime_context().get_node_id(), needs.bundle()
+    return ray.get_runtime_context().get_node_id(), needs.to_ray_bundle()
 
 
-def names_of(job: str) -> list[str]:
+def actor_names(job: str) -> list[str]:
     found = ray.util.list_named_actors()
-    return sorted(name for name in found if belongs_to(job, name))
+    return sorted(name for name in found if belongs_to_job(job, name))
 
 
-def end(name: str) -> None:
+def kill_actor(name: str) -> None:
     """Kill an actor permanently, if it exists."""
     if (actor := find_actor(name)) is not None:
         ray.kill(actor, no_restart=True)
 
 
-def end_hung(actor: ActorHandle, name: str) -> None:
+def kill_hung_actor(actor: ActorHandle, name: str) -> None:
     """Kill an unresponsive actor's process so that Ray restarts it. Does not block.
 
     A task on the actor's machine sends SIGKILL, because ray.kill() takes six seconds on a suspended process.
     """
-    process = begun_actors().get(name)
+    process = live_actors().get(name)
     ray.kill(actor, no_restart=False)
     if process is not None:
         there = NodeAffinitySchedulingStrategy(process.node_id, soft=False)
-        _killer().options(scheduling_strategy=there).remote(process.pid)
+        _kill_task().options(scheduling_strategy=there).remote(process.pid)
 
 
 @cache
-def _killer() -> Any:
+def _kill_task() -> Any:
     # A nested function is pickled by value, which saves the other process from importing this module.
     def kill(pid: int) -> None:
         os.kill(pid, signal.SIGKILL)
@@ -130,7 +130,7 @@ def _killer() -> Any:
     return ray.remote(num_cpus=0, max_retries=0)(kill)
 
 
-def _make(
+def _create_actor(
     actor: type,
     args: tuple[Any, ...],
     needs: ResourcesSection,

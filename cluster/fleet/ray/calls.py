@@ -16,26 +16,30 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
 
-def call(
+def call_actor(
     where: str, handle: ActorHandle | None, method: str, deadline_s: float, *args: Any, **named: Any
 ) -> Any:
     """Call an actor's method and return its result. `where` names the actor in error messages.
 
     Raises ShardUnavailableError on a timeout or a missing process, and reraises the method's own error.
     """
-    return result_of(where, method, submit(where, handle, method, *args, **named), deadline_s)
+    return wait_for_result(
+        where, method, submit_call(where, handle, method, *args, **named), deadline_s
+    )
 
 
-def submit(where: str, handle: ActorHandle | None, method: str, *args: Any, **named: Any) -> Any:
+def submit_call(
+    where: str, handle: ActorHandle | None, method: str, *args: Any, **named: Any
+) -> Any:
     if handle is None:
         raise ShardUnavailableError(where, "its process has not been started yet")
     try:
         return getattr(handle, method).remote(*args, **named)
     except RayError as error:
-        raise ShardUnavailableError(where, error_line(error)) from error
+        raise ShardUnavailableError(where, ray_error_reason(error)) from error
 
 
-def result_of(
+def wait_for_result(
     where: str,
     what: str,
     requested: ObjectRef,
@@ -56,22 +60,22 @@ def result_of(
                     where, f"no response to {what} in {deadline_s:g} s"
                 ) from error
         except RayTaskError as error:
-            raise raised(error) from error
+            raise unwrap_task_error(error) from error
         except RayError as error:
-            raise ShardUnavailableError(where, error_line(error)) from error
+            raise ShardUnavailableError(where, ray_error_reason(error)) from error
 
 
-def raised(error: RayTaskError) -> BaseException:
+def unwrap_task_error(error: RayTaskError) -> BaseException:
     cause: BaseException | None = error.cause
     if isinstance(cause, RayTaskError):
-        return raised(cause)
+        return unwrap_task_error(cause)
     return error if cause is None else cause
 
 
-def error_line(error: BaseException) -> str:
+def ray_error_reason(error: BaseException) -> str:
     """Return the one line of a Ray error that gives the reason."""
     if isinstance(error, RayTaskError):
-        cause = raised(error)
+        cause = unwrap_task_error(error)
         if isinstance(cause, TrilithError):
             return str(cause)
         return f"{type(cause).__name__}: {cause}".strip().splitlines()[-1]

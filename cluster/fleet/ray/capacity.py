@@ -12,13 +12,13 @@ from ray.exceptions import RayError
 
 from trilith.base.errors import JobBusyError
 from trilith.cluster.fleet.ray.internals import autoscaler_report, free_by_node, is_autoscaler_v2
-from trilith.cluster.fleet.ray.names import belongs_to
+from trilith.cluster.fleet.ray.names import belongs_to_job
 from trilith.cluster.fleet.ray.node_check import has_fixed_size
 from trilith.cluster.fleet.ray.placement import (
     PlacementRequest,
     free_resources,
     live_groups,
-    summarized,
+    merge_requests,
 )
 
 if TYPE_CHECKING:
@@ -43,33 +43,33 @@ class Machine:
     free: Mapping[str, float]
     held: Mapping[str, float] = field(default_factory=dict)
 
-    def left_to_others(self) -> dict[str, float]:
+    def resources_for_others(self) -> dict[str, float]:
         """Return the machine's total resources minus those that this job holds."""
         return {name: amount - self.held.get(name, 0.0) for name, amount in self.total.items()}
 
 
-def fits(rooms: Sequence[PlacementRequest], free: Sequence[Mapping[str, float]]) -> bool:
+def can_place(rooms: Sequence[PlacementRequest], free: Sequence[Mapping[str, float]]) -> bool:
     """Return whether the placement groups fit into the machines' free resources."""
-    return not lacking(rooms, [], {str(number): machine for number, machine in enumerate(free)})
+    return not unplaceable(rooms, [], {str(number): machine for number, machine in enumerate(free)})
 
 
-def find(
+def placement_wait_reason(
     rooms: Sequence[PlacementRequest], machines: Sequence[Machine], *, may_grow: bool
 ) -> str | None:
     """Return "" if the placement groups fit now, None if they never will, or else a reason to wait."""
-    if fits(rooms, [machine.free for machine in machines]):
+    if can_place(rooms, [machine.free for machine in machines]):
         return ""
     if may_grow:
         return "the cluster's autoscaler may add machines"
-    if fits(rooms, [machine.left_to_others() for machine in machines]):
+    if can_place(rooms, [machine.resources_for_others() for machine in machines]):
         return "other jobs hold the missing resources and may release them"
     return None
 
 
-def machines_for(job: str, beside: Sequence[tuple[str, ResourcesSection]]) -> list[Machine]:
+def list_machines(job: str, beside: Sequence[tuple[str, ResourcesSection]]) -> list[Machine]:
     """Return the resources of all live machines. `beside` lists the job's usage outside its placement groups."""
     free = free_by_node()
-    held = _held(job, [(node_id, needs.bundle()) for node_id, needs in beside])
+    held = _held_resources(job, [(node_id, needs.to_ray_bundle()) for node_id, needs in beside])
     return [
         Machine(node["Resources"], free.get(node["NodeID"], {}), held[node["NodeID"]])
         for node in ray.nodes()
@@ -77,14 +77,14 @@ def machines_for(job: str, beside: Sequence[tuple[str, ResourcesSection]]) -> li
     ]
 
 
-def free_once_ended(
+def free_resources_after_stop(
     job: str, beside: Sequence[tuple[str, Mapping[str, float]]], but: Collection[str]
 ) -> dict[str, dict[str, float]]:
     """Return each node's free resources after a job stops, except for its groups named in `but`.
 
     `beside` lists what the job holds outside its placement groups.
     """
-    free, held = free_by_node(), _held(job, beside, but)
+    free, held = free_by_node(), _held_resources(job, beside, but)
     found: dict[str, dict[str, float]] = {}
     for node in ray.nodes():
         if node["Alive"]:
@@ -96,7 +96,7 @@ def free_once_ended(
     return found
 
 
-def free_without(groups: Collection[str]) -> dict[str, dict[str, float]]:
+def free_resources_without(groups: Collection[str]) -> dict[str, dict[str, float]]:
     """Return each node's free resources if the named groups were released.
 
     Ray reports free resources with a delay, so the result is capped by what all other groups leave.
@@ -117,13 +117,13 @@ def free_without(groups: Collection[str]) -> dict[str, dict[str, float]]:
     }
 
 
-def demand(room: PlacementRequest) -> tuple[float, ...]:
+def placement_difficulty(room: PlacementRequest) -> tuple[float, ...]:
     """Return a sort key that is largest for the groups that are hardest to place."""
     needs = room.needs
     return len(needs.custom), room.apart == "required", needs.memory_bytes or 0, needs.num_cpus
 
 
-def lacking(
+def unplaceable(
     rooms: Sequence[PlacementRequest],
     beside: Sequence[tuple[str | None, str, ResourcesSection]],
     free: Mapping[str, Mapping[str, float]],
@@ -138,13 +138,13 @@ def lacking(
         (node, PlacementRequest("", what, needs, 1, "preferred")) for node, what, needs in beside
     ]
     wishes += [(None, room) for room in rooms]
-    wishes.sort(key=lambda wish: (wish[0] is not None, demand(wish[1])), reverse=True)
+    wishes.sort(key=lambda wish: (wish[0] is not None, placement_difficulty(wish[1])), reverse=True)
     missing = []
     for only, room in wishes:
         allowed = [node for node in left if only in (None, node)]
         for bundle in room.bundles:
             times, node = max(
-                ((times_fitting(left[node], bundle), node) for node in allowed), default=(0, "")
+                ((count_fitting(left[node], bundle), node) for node in allowed), default=(0, "")
             )
             if times < 1:
                 missing.append(room)
@@ -155,10 +155,10 @@ def lacking(
     return missing
 
 
-def may_grow() -> bool:
+def can_autoscale() -> bool:
     """Return whether the cluster has an autoscaler that can start machines."""
     # The reports of v2 do not distinguish manually started machines.
-    if not is_autoscaler_v2() and not scales(autoscaler_report() or {}):
+    if not is_autoscaler_v2() and not has_autoscaled_nodes(autoscaler_report() or {}):
         return False
     port = ray.get_runtime_context().gcs_address.rpartition(":")[2]
     task = ray.remote(num_cpus=0, max_retries=0, resources=_ON_HEAD)(has_fixed_size).remote(port)
@@ -169,7 +169,7 @@ def may_grow() -> bool:
         return True
 
 
-def scales(status: Mapping[str, Any]) -> bool:
+def has_autoscaled_nodes(status: Mapping[str, Any]) -> bool:
     """Return whether Ray's autoscaler status lists any machine that was started automatically."""
     report = status.get("autoscaler_report") or {}
     kinds = [
@@ -189,45 +189,45 @@ def check_capacity(
 
     `beside` lists what the job holds outside its placement groups, with the node IDs.
     """
-    machines = machines_for(job, beside)
-    is_short = not fits(rooms, [machine.free for machine in machines])
-    awaited = find(rooms, machines, may_grow=is_short and may_grow())
+    machines = list_machines(job, beside)
+    is_short = not can_place(rooms, [machine.free for machine in machines])
+    awaited = placement_wait_reason(rooms, machines, may_grow=is_short and can_autoscale())
     if awaited is None:
         raise JobBusyError(
             f"the cluster has no capacity for more {what}, so nothing was changed; needed: "
-            f"{wanted_text(rooms)}; {free_text()}. Add machines, remove workers or replicas first "
+            f"{describe_requests(rooms)}; {describe_free()}. Add machines, remove workers or replicas first "
             "(ps-admin scale), or restart the job with lower cluster.resources or fewer standbys"
         )
     return awaited
 
 
-def wanted_text(rooms: Sequence[PlacementRequest]) -> str:
-    rooms = summarized(rooms)
+def describe_requests(rooms: Sequence[PlacementRequest]) -> str:
+    rooms = merge_requests(rooms)
     more = f"; {len(rooms) - _LISTED} more such" if len(rooms) > _LISTED else ""
     return "; ".join(map(str, rooms[:_LISTED])) + more
 
 
-def free_text() -> str:
+def describe_free() -> str:
     lines = free_resources()
     more = f"; {len(lines) - _LISTED} more" if len(lines) > _LISTED else ""
     return "free: " + "; ".join(lines[:_LISTED]) + more
 
 
-def _held(
+def _held_resources(
     job: str, beside: Sequence[tuple[str, Mapping[str, float]]], but: Collection[str] = ()
 ) -> defaultdict[str, Counter[str]]:
     held = defaultdict[str, Counter[str]](Counter)
     for node_id, bundle in beside:
         held[node_id].update(bundle)
     for group in live_groups():
-        if group["name"] in but or not belongs_to(job, group["name"]):
+        if group["name"] in but or not belongs_to_job(job, group["name"]):
             continue
         for number, bundle in group["bundles"].items():
             held[group["bundles_to_node_id"].get(number, "")].update(bundle)
     return held
 
 
-def times_fitting(free: Mapping[str, float], bundle: Mapping[str, float]) -> int:
+def count_fitting(free: Mapping[str, float], bundle: Mapping[str, float]) -> int:
     """Return how many such bundles fit into a machine's free resources."""
     return min(
         math.floor((free.get(name, 0.0) + _GRAIN) / amount) for name, amount in bundle.items()

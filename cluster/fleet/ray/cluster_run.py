@@ -11,8 +11,8 @@ from ray.exceptions import RayError
 from trilith.base.errors import PsError, ShardUnavailableError
 from trilith.cluster.errors import ReplacedError, RunError, UnsavedError
 from trilith.cluster.fleet.ray.actors import find_coordinator
-from trilith.cluster.fleet.ray.calls import call
-from trilith.cluster.fleet.ray.ending import end_run
+from trilith.cluster.fleet.ray.calls import call_actor
+from trilith.cluster.fleet.ray.ending import kill_run
 from trilith.cluster.fleet.ray.internals import actor_id
 from trilith.cluster.fleet.ray.old_replicas import find_replicas
 from trilith.cluster.fleet.ray.replacing import is_being_replaced
@@ -65,7 +65,7 @@ class ClusterRun:
         self._step = step
         self._clock = clock
         # The coordinator's process ID, and how many of its messages have been passed on.
-        self._heard: tuple[str | None, int] = (None, 0)
+        self._message_cursor: tuple[str | None, int] = (None, 0)
         # The latest addresses of each service, by the start of the message that announces them.
         self._announced: dict[str, set[str]] = {}
         self._has_finished = self._has_reached_end = False
@@ -74,7 +74,7 @@ class ClusterRun:
         self._result: JobResult | None = None
         self._is_detached = False
 
-    def follow(
+    def monitor(
         self,
         stop: threading.Event,
         on_progress: Callable[[RunProgress], None],
@@ -91,10 +91,10 @@ class ClusterRun:
         examples, quiet_polls = 0, 0
         while not stop.is_set():
             try:
-                poll = self._look()
+                poll = self._poll_coordinator()
             except ShardUnavailableError as error:
                 now_s = self._clock.monotonic_s()
-                self._check_there()
+                self._check_coordinator_exists()
                 if not hold and lost_since_s is not None and now_s - lost_since_s >= _LOST_S:
                     raise RunError(
                         f"the coordinator of {self.job.name} has not responded for {_LOST_S:g} s; check "
@@ -110,7 +110,7 @@ class ClusterRun:
                     self._notify("the coordinator is responding again")
                 if self._result is not None:
                     return poll
-                if self._report(poll, on_progress) and not hold:
+                if self._handle_poll(poll, on_progress) and not hold:
                     self._has_reached_end = poll.failure is None
                     return poll
                 before, examples = examples, poll.progress.examples if poll.progress else -1
@@ -123,7 +123,7 @@ class ClusterRun:
         if self._result is not None:
             return self._result
         try:
-            outcome: JobResult = call(
+            outcome: JobResult = call_actor(
                 "the coordinator",
                 self._coordinator,
                 "finish",
@@ -134,7 +134,7 @@ class ClusterRun:
                 **({"to_end": True} if self._has_reached_end else {}),
             )
         except PsError as error:
-            self._check_own()
+            self._raise_if_superseded()
             raise UnsavedError(
                 f"{self.job.name} could not be stopped cleanly, and will resume from its newest "
                 f"checkpoint next time: {error}"
@@ -150,7 +150,7 @@ class ClusterRun:
             "again if its coordinator is healthy; otherwise use trilith serve --replace"
         )
 
-    def end_after(self, error: BaseException) -> None:
+    def clean_up_after_error(self, error: BaseException) -> None:
         """Clean up after an error in this command. Raises RunError if processes cannot be stopped.
 
         A job that may be serving keeps running, unless it was told to stop. A job that this command only
@@ -161,9 +161,9 @@ class ClusterRun:
                 return
             if self._may_be_serving():
                 self.detach()
-        self.end()
+        self.clean_up()
 
-    def end(self) -> None:
+    def clean_up(self) -> None:
         """Kill this run's remaining actors, unless it is detached or another command cleans up."""
         name = self.job.name
         if self._is_detached or self.ended_elsewhere or self._is_superseded():
@@ -174,7 +174,7 @@ class ClusterRun:
             return
         if not self.attached:
             self._step("stopping the job's processes")
-        end_run(name, self._run, self._notify, self._clock)
+        kill_run(name, self._run, self._notify, self._clock)
 
     def _may_be_serving(self) -> bool:
         """Return whether any replica of this run may be serving requests."""
@@ -196,18 +196,18 @@ class ClusterRun:
         own = (replica.state for replica in find_replicas(name) if replica.run == self._run)
         return is_being_replaced(name) or any(state and state["is_behind"] for state in own)
 
-    def _check_own(self) -> None:
+    def _raise_if_superseded(self) -> None:
         if self._is_superseded():
             self.ended_elsewhere = True
             raise ReplacedError(self.job.name)
 
-    def _look(self) -> JobPoll:
-        def look() -> JobPoll:
-            handle, seen = self._coordinator, (*self._heard, self._name)
-            poll: JobPoll = call("the coordinator", handle, "look", _POLL_DEADLINE_S, *seen)
+    def _poll_coordinator(self) -> JobPoll:
+        def poll_once() -> JobPoll:
+            handle, seen = self._coordinator, (*self._message_cursor, self._name)
+            poll: JobPoll = call_actor("the coordinator", handle, "look", _POLL_DEADLINE_S, *seen)
             return poll
 
-        poll = look()
+        poll = poll_once()
         if poll.result is not None:
             self._result, self.ended_elsewhere = poll.result, True
             self._notify(
@@ -217,25 +217,25 @@ class ClusterRun:
                 else f"{self.job.name} was stopped by another command (trilith stop, or another driver)"
             )
             with suppress(PsError):
-                look()  # This tells the coordinator that it need not wait for this process.
+                poll_once()  # This tells the coordinator that it need not wait for this process.
         return poll
 
-    def _check_there(self) -> None:
+    def _check_coordinator_exists(self) -> None:
         """Raise ReplacedError or RunError if Ray reports that this run's coordinator is gone."""
         with suppress(RayError):
-            self._check_own()
+            self._raise_if_superseded()
             if find_coordinator(self.job.name) is None:
                 raise RunError(
                     f"the coordinator of {self.job.name} is gone: another user or Ray stopped it. Run the same "
                     "command again to resume from the newest checkpoint"
                 )
 
-    def _report(self, poll: JobPoll, on_progress: Callable[[RunProgress], None]) -> bool:
+    def _handle_poll(self, poll: JobPoll, on_progress: Callable[[RunProgress], None]) -> bool:
         """Pass on the job's messages and progress, and return whether the job has ended or failed."""
         for message in poll.said:
             self._notify(message)
-        before = self._heard[1] if self._heard[0] == poll.process else 0
-        self._heard = (poll.process, before + len(poll.said))
+        before = self._message_cursor[1] if self._message_cursor[0] == poll.process else 0
+        self._message_cursor = (poll.process, before + len(poll.said))
         if poll.step is not None:
             if poll.failure is not None:
                 self.failed = True

@@ -30,7 +30,7 @@ _DIAL_S = 3.0
 
 
 @contextmanager
-def connected(
+def connect_to_cluster(
     address: str, *, deadline_s: float = CALL_TIMEOUT_S, show_logs: bool = False
 ) -> Iterator[str]:
     """Connect to a Ray cluster as a driver, yield its host:port, and shut the connection down afterward.
@@ -44,8 +44,8 @@ def connected(
             "cluster mode needs Ray, which is not installed. Run `pip install ray`; if it finds no "
             "version, use Python 3.11 to 3.14 on Linux or Apple silicon, or run without --cluster"
         )
-    found = _address_of(address)
-    _dial(found, deadline_s)
+    found = _resolve_address(address)
+    _probe_address(found, deadline_s)
     # Suppress Ray's warning about a future change in how it handles GPUs.
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     import ray
@@ -62,7 +62,7 @@ def connected(
         ray.shutdown()
         raise ClusterUnreachableError(found, _first_line(error)) from error
     try:
-        with nullcontext() if show_logs else internals.quiet_ray():
+        with nullcontext() if show_logs else internals.suppress_ray_messages():
             yield found.removeprefix(_CLIENT)
     except (GetTimeoutError, RpcError) as error:
         raise RunError(
@@ -78,7 +78,7 @@ def uses_tls() -> bool:
     return os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
 
 
-def _address_of(address: str) -> str:
+def _resolve_address(address: str) -> str:
     """Resolve an address to host:port or ray://host:port. Raises ClusterUnreachableError."""
     if address != _AUTO:
         host, _, port = address.removeprefix(_CLIENT).rpartition(":")
@@ -89,8 +89,8 @@ def _address_of(address: str) -> str:
         return address
     given = os.environ.get("RAY_ADDRESS", "")
     if given and given != _AUTO:
-        return _address_of(given)
-    here = internals.address_here()
+        return _resolve_address(given)
+    here = internals.local_cluster_address()
     if here is None:
         raise ClusterUnreachableError(
             _AUTO,
@@ -100,10 +100,10 @@ def _address_of(address: str) -> str:
     return here
 
 
-def _dial(address: str, deadline_s: float) -> None:
+def _probe_address(address: str, deadline_s: float) -> None:
     """Check that Ray's gRPC service is at the address. ray.init() would take a minute to fail."""
     host, _, port = address.removeprefix(_CLIENT).rpartition(":")
-    for way in _ways(address, host):
+    for way in _hosts_to_probe(address, host):
         try:
             with socket.create_connection((way.strip("[]"), int(port)), min(_DIAL_S, deadline_s)):
                 pass
@@ -133,13 +133,13 @@ def _dial(address: str, deadline_s: float) -> None:
                     "stuck"
                 )
             elif code in _NOT_RAY:
-                why = f"the service at that address is not {_kind(address)}"
+                why = f"the service at that address is not {_describe_expected_service(address)}"
             else:
                 return  # it is Ray, and ray.init() will report any problem
             raise ClusterUnreachableError(address, why) from error
 
 
-def _ways(address: str, host: str) -> list[str]:
+def _hosts_to_probe(address: str, host: str) -> list[str]:
     """Return the hosts to probe: `host`, and the address that Ray uses in its place if `host` is loopback."""
     if address.startswith(_CLIENT):
         return [host]
@@ -147,7 +147,7 @@ def _ways(address: str, host: str) -> list[str]:
     return [host] if meant == host else [host, meant]
 
 
-def _kind(address: str) -> str:
+def _describe_expected_service(address: str) -> str:
     if address.startswith(_CLIENT):
         return (
             "Ray's client server (port 10001 of the head); without ray://, use the head's port 6379"

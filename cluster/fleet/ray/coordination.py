@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 from ray.exceptions import GetTimeoutError, RayError
 
 from trilith.base.errors import JobBusyError, ShardUnavailableError
-from trilith.cluster.fleet.ray.actors import end_hung, find_coordinator
-from trilith.cluster.fleet.ray.calls import call, error_line
-from trilith.cluster.fleet.ray.internals import begun_actors
+from trilith.cluster.fleet.ray.actors import find_coordinator, kill_hung_actor
+from trilith.cluster.fleet.ray.calls import call_actor, ray_error_reason
+from trilith.cluster.fleet.ray.internals import live_actors
 from trilith.cluster.fleet.ray.names import coordinator_name
 from trilith.cluster.fleet.ray.watch import HangTimeout
 from trilith.worker.heartbeat_deltas import DeltaSender
@@ -61,19 +61,19 @@ class ActorCoordination:
             return self._call_current(method, *report)
         except RayError as error:
             raise JobBusyError(
-                f"cannot look up the coordinator of {self._job}: {error_line(error)}"
+                f"cannot look up the coordinator of {self._job}: {ray_error_reason(error)}"
             ) from error
 
     def _call_current(self, method: str, *report: object) -> Any:
         if self._handle is None:
             self._handle = find_coordinator(self._job)
         try:
-            response = call("the coordinator", self._handle, method, _REPORT_S, *report)
+            response = call_actor("the coordinator", self._handle, method, _REPORT_S, *report)
         except JobBusyError:  # it responds, but is starting or has been replaced
             self._record_response()
             raise
         except ShardUnavailableError as error:
-            self._record_silence(error)
+            self._handle_heartbeat_timeout(error)
             self._handle = None  # there may be a new coordinator by now
             raise JobBusyError(
                 f"the coordinator of {self._job} does not respond: {error.why}"
@@ -83,23 +83,23 @@ class ActorCoordination:
 
     def _record_response(self) -> None:
         if self._process is None:
-            self._process = self._process_now()
+            self._process = self._current_process()
 
-    def _process_now(self) -> ActorProcess | None:
-        return begun_actors().get(coordinator_name(self._job))
+    def _current_process(self) -> ActorProcess | None:
+        return live_actors().get(coordinator_name(self._job))
 
-    def _record_silence(self, error: ShardUnavailableError) -> None:
+    def _handle_heartbeat_timeout(self, error: ShardUnavailableError) -> None:
         """After a heartbeat timeout, ping the coordinator, and kill it if the ping also times out."""
         before, self._process = self._process, None
         if before is None or not isinstance(error.__cause__, GetTimeoutError):
             return  # the process is gone, or its successor has not responded yet
-        longest_s = self._timeout.seconds(self._hang_s, self._clock.monotonic_s())
+        longest_s = self._timeout.timeout_s(self._hang_s, self._clock.monotonic_s())
         try:
-            call("the coordinator", self._handle, "pulse", longest_s - _REPORT_S)
+            call_actor("the coordinator", self._handle, "pulse", longest_s - _REPORT_S)
         except ShardUnavailableError as silence:
-            self._timeout.spend(self._clock.monotonic_s())
-            if isinstance(silence.__cause__, GetTimeoutError) and self._process_now() == before:
+            self._timeout.record_restart(self._clock.monotonic_s())
+            if isinstance(silence.__cause__, GetTimeoutError) and self._current_process() == before:
                 logger.warning("the coordinator of %s is hung; restarting it", self._job)
-                end_hung(self._handle, coordinator_name(self._job))
+                kill_hung_actor(self._handle, coordinator_name(self._job))
         else:
             self._process = before

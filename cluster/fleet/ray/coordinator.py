@@ -20,29 +20,29 @@ from trilith.base.errors import (
     StoreUnavailableError,
     TrilithError,
 )
-from trilith.base.redaction import printable_url
+from trilith.base.redaction import redact_url
 from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.admin.replica_addresses import AddressWriter
 from trilith.cluster.coordinator.coordinator import Coordinator
-from trilith.cluster.coordinator.operations.retirement import Retirement
-from trilith.cluster.coordinator.pace import review_s
+from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
+from trilith.cluster.coordinator.pace import review_interval_s
 from trilith.cluster.coordinator.status import replica_heartbeats
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
 from trilith.cluster.fleet.ray.exits import exit_causes
-from trilith.cluster.fleet.ray.followers import Followers
+from trilith.cluster.fleet.ray.followers import FollowerRegistry
 from trilith.cluster.fleet.ray.internals import is_current_process, swap_process
-from trilith.cluster.fleet.ray.old_replicas import TakeOver
+from trilith.cluster.fleet.ray.old_replicas import ReplicaTakeover
 from trilith.cluster.fleet.ray.ray_fleet import RayFleet
-from trilith.cluster.fleet.ray.report import JobPoll, JobResult, stages_of
+from trilith.cluster.fleet.ray.report import JobPoll, JobResult, total_stage_seconds
 from trilith.cluster.fleet.ray.shard_actor import set_up_process
 from trilith.cluster.fleet.ray.spreading import Spreader
 from trilith.cluster.fleet.running_job import RunningJob
-from trilith.cluster.status_page.incidents import Incidents
+from trilith.cluster.status_page.incidents import IncidentLog
 from trilith.ingest.errors import SourceError
 from trilith.job.model_spec import TrainedModel
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.worker.heartbeat_deltas import DeltaReceiver
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class CoordinatorActor:
         self._job = job
         self._plan = job.config()
         start_tracing(self._plan.tracing, job.name)
-        self._events_at = None if events is None else events.address
+        self._events_address = None if events is None else events.address
         if self._plan.store is None:
             raise ValueError(
                 "a job on a cluster needs a checkpoint store; set store.url in the job file"
@@ -108,10 +108,10 @@ class CoordinatorActor:
         self._process = uuid.uuid4().hex
         self._clock = SystemClock()
         self._wanted = wanted
-        self._said: list[str] = []
-        self._incidents = Incidents(self._clock)
+        self._messages: list[str] = []
+        self._incidents = IncidentLog(self._clock)
         self._factory = JobActorFactory(job, self._store_url, access, events, run)
-        self._take_over = TakeOver(job.name, run, self._clock, self._notify)
+        self._take_over = ReplicaTakeover(job.name, run, self._clock, self._notify)
         self._is_handed_over = False
         spreader = Spreader(job.name, self._plan.serve.parts)
         self._fleet = RayFleet(
@@ -120,14 +120,14 @@ class CoordinatorActor:
         self._running: RunningJob | None = None
         self._step: str | None = "starting"
         self._failure: Exception | None = None
-        self._finishing = threading.Lock()
+        self._finish_lock = threading.Lock()
         self._result: JobResult | None = None
         # The time at which the cached progress expires, and that progress.
         self._recent: tuple[float, _Progress] = 0.0, (None, {})
-        self._followers = Followers(self._clock)
+        self._followers = FollowerRegistry(self._clock)
         self._deltas = DeltaReceiver(self.worker_heartbeat)
         self._ended = threading.Event()
-        threading.Thread(target=self._begin, name="begin", daemon=True).start()
+        threading.Thread(target=self._start_with_retries, name="begin", daemon=True).start()
 
     def job(self) -> JobText:
         return self._job
@@ -139,7 +139,7 @@ class CoordinatorActor:
         """Return "starting", "running", "failed" (to start), "ended" or "handed over"."""
         if self._is_handed_over:
             return "handed over"
-        if self._result is not None or self._finishing.locked():
+        if self._result is not None or self._finish_lock.locked():
             return "ended"
         if self._step is None:
             return "running"
@@ -153,7 +153,7 @@ class CoordinatorActor:
         self._notify(message)
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
-        return self._in_charge().coordinator.worker_heartbeat(heartbeat)
+        return self._require_running_job().coordinator.worker_heartbeat(heartbeat)
 
     def worker_delta(self, request: HeartbeatDelta) -> DesiredDelta:
         return self._deltas.receive(request)
@@ -161,7 +161,7 @@ class CoordinatorActor:
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat, run: int) -> DesiredReplicaState:
         """Handle a replica's heartbeat. Raises JobBusyError if the replica's run has been replaced."""
         if run == self._factory.run:
-            desired = self._in_charge().coordinator.replica_heartbeat(heartbeat)
+            desired = self._require_running_job().coordinator.replica_heartbeat(heartbeat)
             # Check this last, because a handover in the meantime would make the response say stop.
             if not self._is_handed_over:
                 return desired
@@ -175,25 +175,25 @@ class CoordinatorActor:
         """
         self._followers.record(follower, ended=self._result is not None)
         running = self._running
-        said = tuple(self._said[seen if process == self._process else 0 :])
+        said = tuple(self._messages[seen if process == self._process else 0 :])
         if running is None:
             return JobPoll(self._process, self._step, said, failure=self._failure)
         coordinator = running.coordinator
         ended = coordinator.is_finished
         progress, stages = self._recent_progress(running, ended=ended)
-        replicas = coordinator.job.members.replicas()
+        replicas = coordinator.job.members.replica_heartbeats()
         return JobPoll(
             process=self._process,
             step=self._step,
             said=said,
             progress=progress,
             ended=ended,
-            failure=self._failure or _failure_of(coordinator),
+            failure=self._failure or _job_failure(coordinator),
             serving=tuple(beat.status.address for beat in replicas if beat.status.address),
             http=tuple(beat.http_url for beat in replicas if beat.http_url),
             admin=running.admin_address,
             page=running.page_url,
-            events=self._events_at,
+            events=self._events_address,
             stages=stages,
             result=self._result,
         )
@@ -204,8 +204,8 @@ class CoordinatorActor:
         due_s, recent = self._recent
         if ended or recent[0] is None or now_s >= due_s:
             progress = running.progress(ended=ended) if self._step is None else None
-            recent = progress, stages_of(job.members.workers().values())
-            self._recent = now_s + review_s(job.fleet.workers), recent
+            recent = progress, total_stage_seconds(job.members.worker_heartbeats().values())
+            self._recent = now_s + review_interval_s(job.fleet.workers), recent
         return recent
 
     def finish(self, follower: str, *, digest: bool = False, to_end: bool = False) -> JobResult:
@@ -238,9 +238,9 @@ class CoordinatorActor:
         3. Wait for workers and replicas to exit, then stop the events service.
         4. Wait until all monitoring commands have the result, because the caller kills this process next.
         """
-        with self._finishing:
+        with self._finish_lock:
             if self._result is None:
-                running = self._in_charge()
+                running = self._require_running_job()
                 self._take_over.close()
                 self._is_handed_over = hands_over
                 unsaved = None
@@ -248,7 +248,7 @@ class CoordinatorActor:
                     running.coordinator.stop(to_end=to_end)  # 1
                 except StoreError as error:
                     unsaved = str(error)
-                self._fleet.let_go()  # needed even if the coordinator had already stopped
+                self._fleet.stop_restarting()  # needed even if the coordinator had already stopped
                 self._result = JobResult(  # 2
                     progress=running.result(ended=running.coordinator.is_finished),
                     metrics=running.metrics().to_dict(),
@@ -257,20 +257,20 @@ class CoordinatorActor:
                     is_handed_over=hands_over,
                 )
                 self._fleet.wait_ended(_END_S, but_replicas=hands_over)  # 3
-                self._fleet.end_events(_END_S)
+                self._fleet.stop_events_actor(_END_S)
                 running.stop_admin()
                 self._fleet.close()
                 self._ended.set()
             result = self._result
-        self._followers.wait_reported(but=follower)  # 4
+        self._followers.wait_all_notified(but=follower)  # 4
         return result
 
-    def _in_charge(self) -> RunningJob:
+    def _require_running_job(self) -> RunningJob:
         if self._running is None:
             raise JobBusyError("the coordinator is starting; try again")
         return self._running
 
-    def _begin(self) -> None:
+    def _start_with_retries(self) -> None:
         """Start the job. A restarted coordinator retries until it succeeds."""
         with suppress(RayError):  # the job must start even if the head cannot report the cause
             for cause in exit_causes([before]).values() if (before := swap_process()) else ():
@@ -281,7 +281,7 @@ class CoordinatorActor:
             except Exception as error:
                 logger.exception("the coordinator could not start")
                 if not self._is_successor or not isinstance(error, PsError | SourceError):
-                    self._failure = _portable(error)
+                    self._failure = _to_picklable_error(error)
                     return
                 self._notify(f"{error}; retrying")
                 self._ended.wait(_AGAIN_S)
@@ -300,16 +300,16 @@ class CoordinatorActor:
         """
         ports = JobPorts(self._plan, "admin")  # 1
         try:
-            self._start_on(ports)
+            self._start_with_ports(ports)
         finally:
             ports.release("admin")
 
-    def _start_on(self, ports: JobPorts) -> None:
+    def _start_with_ports(self, ports: JobPorts) -> None:
         limit_s = self._plan.cluster.start_timeout_s
         self._fleet.start_events()  # 2
         self._step = "opening the source"
-        self._plan = plan = self._job.plan(self._events_at)
-        self._step = f"opening {printable_url(self._store_url)}"
+        self._plan = plan = self._job.plan(self._events_address)
+        self._step = f"opening {redact_url(self._store_url)}"
         coordinator = Coordinator(  # 1
             plan,
             self._fleet,
@@ -318,54 +318,54 @@ class CoordinatorActor:
             resume_from=self._wanted,
             successor=self._is_successor,
             is_replaced=True,
-            is_current=self._is_current,
+            is_current=self._is_live_coordinator,
         )
-        self._factory.learned = TrainedModel(describe(coordinator.plan.shards))
+        self._factory.learned = TrainedModel(describe_model(coordinator.plan.shards))
         try:
             running = RunningJob(
-                coordinator, self._incidents, self._fleet.joining, is_replaced=True
+                coordinator, self._incidents, self._fleet.join_status, is_replaced=True
             )
             self._fleet.start()  # 2
             if self._is_successor:
                 self._fleet.take_over(_ADOPT_S)
             else:
-                self._wait_up(coordinator, limit_s + _COMPILE_S)
+                self._wait_for_processes(coordinator, limit_s + _COMPILE_S)
             self._step = "restoring the shards"
-            coordinator.start(Retirement(coordinator).step)  # 3
+            coordinator.start(OffsetRetirement(coordinator).step)  # 3
             # Otherwise no replica would appear to be serving until its next heartbeat.
             for report in self._fleet.replica_reports:
                 coordinator.replica_heartbeat(report)
             self._running = running
             if not self._is_successor:
-                coordinator.wait_whole(limit_s + _COMPILE_S)
+                coordinator.wait_for_leaders(limit_s + _COMPILE_S)
         except BaseException:
             self._running = None
-            coordinator.abandon()
+            coordinator.simulate_crash()
             coordinator.job.store.close()
             raise
         ports.release("admin")
         running.start_admin()  # 4
-        running.begin()
-        threading.Thread(target=self._look_at_tables, args=(running,), daemon=True).start()
+        running.mark_training_started()
+        threading.Thread(target=self._run_refresh_loop, args=(running,), daemon=True).start()
         threading.Thread(target=self._write_addresses, args=(coordinator,), daemon=True).start()
         self._take_over.start(coordinator.job)  # 5
         self._step = None
 
-    def _is_current(self) -> bool:
+    def _is_live_coordinator(self) -> bool:
         """Return whether Ray considers this process the live coordinator. May block during startup."""
         until_s = self._clock.monotonic_s() + _LISTED_S
         while (found := is_current_process()) is None and self._clock.monotonic_s() < until_s:
             self._ended.wait(_LISTED_POLL_S)
         return bool(found)
 
-    def _wait_up(self, coordinator: Coordinator, limit_s: float) -> None:
+    def _wait_for_processes(self, coordinator: Coordinator, limit_s: float) -> None:
         """Wait for all processes. Raises ProcessStartError, or FencedError if the store was taken over."""
         until_s = self._clock.monotonic_s() + limit_s
-        everybody = len(self._fleet.members)
+        everybody = len(self._fleet.watched_actors)
         while missing := self._fleet.wait_up(_NOTIFY_S):
             # Starting may take minutes, so renew and check the lease.
             with suppress(StoreUnavailableError):
-                coordinator.job.store.check()
+                coordinator.job.store.renew_lease()
             up = everybody - len(missing)
             self._step = f"starting processes: {up} of {everybody} are up (a machine's first start takes minutes)"
             for member in missing:
@@ -375,12 +375,12 @@ class CoordinatorActor:
                 why = missing[0].fault or f"no response in {limit_s:g} s"
                 raise ProcessStartError(missing[0].name, why)
 
-    def _look_at_tables(self, running: RunningJob) -> None:
+    def _run_refresh_loop(self, running: RunningJob) -> None:
         while not self._ended.wait(_POLL_S):
             running.refresh()
 
     def _write_addresses(self, coordinator: Coordinator) -> None:
-        with coordinator.job.store.checkpoints("discovery").reading() as catalog:
+        with coordinator.job.store.require_store("discovery").open_catalog() as catalog:
             writer = AddressWriter(catalog.location)
         while not self._ended.is_set() and not coordinator.job.lifecycle.stopped.is_set():
             replicas = (heartbeat.status for heartbeat in replica_heartbeats(coordinator.job))
@@ -392,15 +392,15 @@ class CoordinatorActor:
     def _notify(self, message: str) -> None:
         """Log a message for the CLI commands that are monitoring the job, dropping consecutive repeats."""
         self._incidents.record(message)
-        if self._said[-1:] != [message] and len(self._said) < _MOST_SAID:
-            self._said.append(message)
+        if self._messages[-1:] != [message] and len(self._messages) < _MOST_SAID:
+            self._messages.append(message)
 
 
-def _failure_of(coordinator: Coordinator) -> Exception | None:
+def _job_failure(coordinator: Coordinator) -> Exception | None:
     fatal = coordinator.job.lifecycle.replaced or coordinator.schedule.state_error
     if fatal is not None:
         return fatal
-    failure = coordinator.failure
+    failure = coordinator.failed_heartbeat
     if failure is None:
         return None
     where = f"worker {failure.worker} on node {failure.node}"
@@ -410,7 +410,7 @@ def _failure_of(coordinator: Coordinator) -> Exception | None:
     return failure.error
 
 
-def _portable(error: Exception) -> Exception:
+def _to_picklable_error(error: Exception) -> Exception:
     if isinstance(error, TrilithError):
         return error
     return RuntimeError(f"{type(error).__name__}: {error}")

@@ -7,11 +7,16 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import ShardUnavailableError
 from trilith.cluster.errors import RunError
-from trilith.cluster.fleet.ray.actors import end, find_actor, names_of
-from trilith.cluster.fleet.ray.calls import call
+from trilith.cluster.fleet.ray.actors import actor_names, find_actor, kill_actor
+from trilith.cluster.fleet.ray.calls import call_actor
 from trilith.cluster.fleet.ray.names import events_name, member_name
-from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire
-from trilith.cluster.fleet.ray.placement import groups_held, release, replica_groups, wait_released
+from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire_replicas
+from trilith.cluster.fleet.ray.placement import (
+    job_groups,
+    release_groups,
+    replica_groups,
+    wait_released,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -24,16 +29,16 @@ _CALL_TIMEOUT_S = 10.0
 _GONE_S = 20.0
 
 
-def end_all(
+def kill_job_actors(
     job: str, clock: Clock, *, but: Sequence[FoundReplica] = (), keeps_events: bool = False
 ) -> None:
     """Kill a job's actors, except the replicas in `but`, and free their resources. Raises RunError."""
     kept = {replica.name for replica in but} | ({events_name(job)} if keeps_events else set())
     until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
-    while names := [name for name in names_of(job) if name not in kept]:
+    while names := [name for name in actor_names(job) if name not in kept]:
         # The coordinator sorts first, which keeps it from recreating the others.
         for name in names:
-            end(name)
+            kill_actor(name)
         if clock.monotonic_s() >= until_s:
             raise RunError(
                 f"could not stop {', '.join(names)}; check their machines with: ray status"
@@ -41,21 +46,21 @@ def end_all(
         pause.wait(_POLL_S)
     last = max((replica.number for replica in but), default=-1)
     needed = {name for name, numbers in replica_groups(job).items() if numbers.start <= last}
-    rooms = [name for name in groups_held(job) if name not in needed]
-    release(job, rooms)
+    rooms = [name for name in job_groups(job) if name not in needed]
+    release_groups(job, rooms)
     if not wait_released(rooms, clock):
         raise RunError(f"resources of {job} are still reserved; inspect them with: ray status")
 
 
-def end_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> None:
+def kill_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> None:
     """Kill one run of a job, sparing older replicas and their events service. Raises RunError."""
     old = (
         [replica for replica in find_replicas(job, but_run=run) if replica.may_be_serving]
         if run
         else []
     )
-    keeps_events = bool(old) and _takes_events(job)
-    end_all(job, clock, but=old, keeps_events=keeps_events)
+    keeps_events = bool(old) and _is_accepting_events(job)
+    kill_job_actors(job, clock, but=old, keeps_events=keeps_events)
     if old:
         events = ", and events are still accepted" if keeps_events else ""
         notify(
@@ -65,23 +70,23 @@ def end_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> 
         )
 
 
-def end_surplus(job: str, workers: int, replicas: int, clock: Clock) -> None:
+def remove_surplus_actors(job: str, workers: int, replicas: int, clock: Clock) -> None:
     """Drain the replicas and kill the workers beyond these numbers, and free their resources."""
-    retire([replica for replica in find_replicas(job) if replica.number >= replicas])
+    retire_replicas([replica for replica in find_replicas(job) if replica.number >= replicas])
     prefix = member_name(job, "worker-")
     # A worker and its group have the same name, and either may exist without the other.
-    of_workers = {name for name in groups_held(job) + names_of(job) if name.startswith(prefix)}
+    of_workers = {name for name in job_groups(job) + actor_names(job) if name.startswith(prefix)}
     rooms = [name for name in of_workers if int(name.removeprefix(prefix)) >= workers]
     for name in rooms:
-        end(name)
+        kill_actor(name)
     rooms += [name for name, numbers in replica_groups(job).items() if numbers.start >= replicas]
-    release(job, rooms)
+    release_groups(job, rooms)
     wait_released(rooms, clock)
 
 
-def _takes_events(job: str) -> bool:
+def _is_accepting_events(job: str) -> bool:
     try:
-        taking: bool = call(
+        taking: bool = call_actor(
             "the events service", find_actor(events_name(job)), "is_open", _CALL_TIMEOUT_S
         )
     except ShardUnavailableError:

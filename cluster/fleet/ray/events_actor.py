@@ -15,7 +15,7 @@ from ray.exceptions import RayError
 
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.closed_loop import ClosedLoop
-from trilith.cluster.fleet.ray.actors import find_coordinator, held_here
+from trilith.cluster.fleet.ray.actors import find_coordinator, local_actor_resources
 from trilith.cluster.fleet.ray.shard_actor import set_up_process
 from trilith.ingest.errors import EventsStartError
 
@@ -42,7 +42,7 @@ class EventsActor:
         self._ended = threading.Event()
         self._error: EventsStartError | None = None
         plan = job.config()
-        self._needs = plan.cluster.resources.events
+        self._required_resources = plan.cluster.resources.events
         self._loop = ClosedLoop(plan, SystemClock(), partial(_notify, job.name))
         try:
             self._loop.start()
@@ -60,11 +60,11 @@ class EventsActor:
         return self._error is None and not self._ended.is_set()
 
     def held(self) -> tuple[str, dict[str, float]]:
-        return held_here(self._needs)
+        return local_actor_resources(self._required_resources)
 
     def joining(self) -> JoinStatus | None:
         """Return the joiner's status, or None if there is no joiner."""
-        return self._loop.joining
+        return self._loop.join_status
 
     def stay(self) -> None:
         """Block until a graceful stop. If the process dies first, the call fails."""

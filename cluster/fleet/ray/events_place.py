@@ -15,7 +15,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilith.base.rpc.addresses import host_of, is_loopback, join_host_port
 from trilith.cluster.errors import ClusterTooSmallError, RunError
-from trilith.cluster.fleet.ray.placement import free_resources, resources_text
+from trilith.cluster.fleet.ray.placement import format_resources, free_resources
 from trilith.cluster.fleet.ray.probe import PROBE_S, first_line, node_name
 
 if TYPE_CHECKING:
@@ -51,33 +51,33 @@ class EventsPlace:
 
     def node_id(self) -> str:
         """Return the machine's current Ray node ID. Raises MachineGoneError."""
-        for node in _alive():
+        for node in _live_nodes():
             if node_name(node) == self.machine:
                 found: str = node["NodeID"]
                 return found
         raise MachineGoneError(self.machine)
 
 
-def find_place(plan: JobConfig, timeout_s: float) -> EventsPlace:
+def choose_events_location(plan: JobConfig, timeout_s: float) -> EventsPlace:
     """Choose the events service's machine: the one that stores the event streams, or any with capacity.
 
     Raises ClusterTooSmallError, or RunError if the machine cannot run the service or would be unreachable.
     """
     needs, here = plan.cluster.resources.events, ray.get_runtime_context().get_node_id()
-    written_s = _written(_alive(), str(plan.streams), max(timeout_s, PROBE_S))
-    chosen = latest(written_s, here) or _with_room(needs, here, timeout_s)
-    [node] = [node for node in _alive() if node["NodeID"] == chosen]
+    written_s = _last_write_times(_live_nodes(), str(plan.streams), max(timeout_s, PROBE_S))
+    chosen = last_written_node(written_s, here) or _find_node_with_capacity(needs, here, timeout_s)
+    [node] = [node for node in _live_nodes() if node["NodeID"] == chosen]
     offered = node["Resources"]
-    if any(offered.get(name, 0.0) < amount for name, amount in needs.bundle().items()):
+    if any(offered.get(name, 0.0) < amount for name, amount in needs.to_ray_bundle().items()):
         raise RunError(
             f"{node_name(node)} holds the job's streams in {plan.streams}, but lacks the resources for "
-            f"the events service ({resources_text(needs.bundle())}); lower cluster.resources.events, or "
+            f"the events service ({format_resources(needs.to_ray_bundle())}); lower cluster.resources.events, or "
             "move the folder to another machine"
         )
-    return EventsPlace(node_name(node), _address(plan.events, node))
+    return EventsPlace(node_name(node), _events_address(plan.events, node))
 
 
-def latest(written_s: Mapping[str, float | None], here: str) -> str | None:
+def last_written_node(written_s: Mapping[str, float | None], here: str) -> str | None:
     """Return the machine whose streams were written last, preferring this one, or None if none has any.
 
     Older streams on other machines are copies or leftovers.
@@ -86,11 +86,11 @@ def latest(written_s: Mapping[str, float | None], here: str) -> str | None:
     return max(found, key=lambda node: (found[node], node == here), default=None)
 
 
-def _address(events: EventsServiceSection | None, node: Mapping[str, Any]) -> str | None:
+def _events_address(events: EventsServiceSection | None, node: Mapping[str, Any]) -> str | None:
     if events is None:
         return None
     host = host_of(events.listen)
-    if is_loopback(host) and len({node["NodeManagerAddress"] for node in _alive()}) > 1:
+    if is_loopback(host) and len({node["NodeManagerAddress"] for node in _live_nodes()}) > 1:
         raise RunError(
             f"events.listen is {events.listen}, which is reachable only from {node_name(node)}, but the "
             "job's processes may run on any machine; listen on 0.0.0.0 and set events.tokens"
@@ -100,11 +100,11 @@ def _address(events: EventsServiceSection | None, node: Mapping[str, Any]) -> st
     return events.listen
 
 
-def _alive() -> list[Mapping[str, Any]]:
+def _live_nodes() -> list[Mapping[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"]]
 
 
-def _written(
+def _last_write_times(
     nodes: Sequence[Mapping[str, Any]], folder: str, timeout_s: float
 ) -> dict[str, float | None]:
     """Return the last write time of the streams on each node, or None for nodes without streams."""
@@ -129,9 +129,9 @@ def _last_write_s(folder: str) -> float | None:
     return max(found, default=None)
 
 
-def _with_room(needs: ResourcesSection, here: str, timeout_s: float) -> str:
+def _find_node_with_capacity(needs: ResourcesSection, here: str, timeout_s: float) -> str:
     """Return the ID of a node with these resources free, waiting for an autoscaler if necessary."""
-    request = ray.remote(max_retries=0)(_where).options(
+    request = ray.remote(max_retries=0)(_current_node_id).options(
         num_cpus=needs.num_cpus,
         memory=needs.memory_bytes,
         resources=dict(needs.custom) or None,
@@ -142,11 +142,11 @@ def _with_room(needs: ResourcesSection, here: str, timeout_s: float) -> str:
         found: str = ray.get(response, timeout=timeout_s)
     except GetTimeoutError as error:
         ray.cancel(response, force=True)
-        wanted = f"events service: {resources_text(needs.bundle())}"
+        wanted = f"events service: {format_resources(needs.to_ray_bundle())}"
         raise ClusterTooSmallError(timeout_s, [wanted], free_resources()) from error
     return found
 
 
-def _where() -> str:
+def _current_node_id() -> str:
     found: str = ray.get_runtime_context().get_node_id()
     return found

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 _GONE_S = 3.0
 
 
-class Followers:
+class FollowerRegistry:
     """A registry of the CLI commands that poll a job for its status. Thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
@@ -32,12 +32,12 @@ class Followers:
             if ended:
                 self._reported.add(follower)
 
-    def wait_reported(self, *, but: str) -> None:
+    def wait_all_notified(self, *, but: str) -> None:
         """Wait until every monitoring command except `but` has seen the job end."""
         with self._changed:
-            self._changed.wait_for(lambda: self.are_reported(but=but), _GONE_S)
+            self._changed.wait_for(lambda: self.all_notified(but=but), _GONE_S)
 
-    def are_reported(self, *, but: str) -> bool:
+    def all_notified(self, *, but: str) -> bool:
         """Return whether all CLI commands that monitor the job, except `but`, know that the job has ended."""
         since_s = self._clock.monotonic_s() - _GONE_S
         with self._changed:

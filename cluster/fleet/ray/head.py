@@ -26,7 +26,7 @@ _EXIT = 1
 _SHOW_CURSOR = "\x1b[?25h"
 
 
-def _end() -> None:
+def _exit_process() -> None:
     if sys.stderr.isatty():
         sys.stderr.write(_SHOW_CURSOR)
     sys.stderr.flush()
@@ -34,12 +34,12 @@ def _end() -> None:
 
 
 @contextmanager
-def head_watched(
+def monitor_head_node(
     address: str,
     notify: Callable[[str], None],
     clock: Clock,
     *,
-    end: Callable[[], None] = _end,
+    end: Callable[[], None] = _exit_process,
     poll_s: float = _POLL_S,
     notify_s: float = _NOTIFY_S,
     lost_s: float | None = None,
@@ -56,7 +56,7 @@ def head_watched(
         heard_s, is_reported = clock.monotonic_s(), False
         while not stop.wait(poll_s):
             now_s = clock.monotonic_s()
-            if _listens(address):
+            if _accepts_connections(address):
                 heard_s = now_s
                 if is_reported:
                     is_reported = False
@@ -88,7 +88,7 @@ def _reconnect_timeout_s() -> int:
     return int(given) if given.isdecimal() else _RECONNECT_DEFAULT_S
 
 
-def _listens(address: str) -> bool:
+def _accepts_connections(address: str) -> bool:
     host, _, port = address.rpartition(":")
     with suppress(OSError), socket.create_connection((host.strip("[]"), int(port)), _DIAL_S):
         return True

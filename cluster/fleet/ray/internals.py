@@ -24,17 +24,17 @@ _WITHOUT_SIZE = "a restarted coordinator forgets the numbers that ps-admin scale
 _WITHOUT_CAUSE = "the job does not report why a process has exited"
 
 
-def _part(module: str, name: str, without: str) -> Any:
+def _private_attr(module: str, name: str, without: str) -> Any:
     """Return a private Ray attribute. If it is missing, log the consequence `without` and return None."""
     try:
         return getattr(import_module(module), name)
     except (ImportError, AttributeError):
-        _report(f"{module}.{name}", without)
+        _warn_missing(f"{module}.{name}", without)
         return None
 
 
 @cache
-def _report(part: str, without: str) -> None:
+def _warn_missing(part: str, without: str) -> None:
     logger.warning("Ray %s has no %s: %s", version("ray"), part, without)
 
 
@@ -54,7 +54,7 @@ def quiet_class_loading() -> Iterator[None]:
 
 def free_by_node() -> Mapping[str, Mapping[str, float]]:
     """Return each node's free resources by ID, or its total resources if Ray does not report them."""
-    free = _part(
+    free = _private_attr(
         "ray._private.state",
         "available_resources_per_node",
         "capacity checks assume that all machines are idle",
@@ -74,9 +74,9 @@ class ActorProcess(NamedTuple):
     pid: int
 
 
-def begun_actors() -> Mapping[str, ActorProcess]:
+def live_actors() -> Mapping[str, ActorProcess]:
     """Return the process of each live named actor, whether or not it responds."""
-    actors = _part(
+    actors = _private_attr(
         "ray._private.state",
         "actors",
         "processes that hang while the coordinator is replaced are detected late",
@@ -90,9 +90,9 @@ def begun_actors() -> Mapping[str, ActorProcess]:
     }
 
 
-def process_of(handle: object) -> ActorProcess | None:
+def actor_process(handle: object) -> ActorProcess | None:
     """Return the process of an actor, or None if it is not running."""
-    actors, own = _part("ray._private.state", "actors", _WITHOUT_CAUSE), actor_id(handle)
+    actors, own = _private_attr("ray._private.state", "actors", _WITHOUT_CAUSE), actor_id(handle)
     actor = {} if actors is None or own is None else actors(actor_id=own.hex())
     is_alive = actor.get("State") == "ALIVE"
     return ActorProcess(actor["Address"]["NodeID"], actor["Pid"]) if is_alive else None
@@ -100,9 +100,9 @@ def process_of(handle: object) -> ActorProcess | None:
 
 def recorded_exits() -> dict[ActorProcess, tuple[str, str]]:
     """Return the name of the WorkerExitType and Ray's description for each process that has exited."""
-    state = _part("ray._private.state", "state", _WITHOUT_CAUSE)
-    record = _part("ray.core.generated.gcs_pb2", "WorkerTableData", _WITHOUT_CAUSE)
-    kinds = _part("ray.core.generated.common_pb2", "WorkerExitType", _WITHOUT_CAUSE)
+    state = _private_attr("ray._private.state", "state", _WITHOUT_CAUSE)
+    record = _private_attr("ray.core.generated.gcs_pb2", "WorkerTableData", _WITHOUT_CAUSE)
+    kinds = _private_attr("ray.core.generated.common_pb2", "WorkerExitType", _WITHOUT_CAUSE)
     try:
         table = state._connect_and_get_accessor().get_worker_table()  # noqa: SLF001
         # PIDs are reused, so the latest process with each PID counts.
@@ -116,7 +116,7 @@ def recorded_exits() -> dict[ActorProcess, tuple[str, str]]:
             process: (kinds.Name(record.exit_type), record.exit_detail) for process, record in ended
         }
     except AttributeError:
-        _report("worker table", _WITHOUT_CAUSE)
+        _warn_missing("worker table", _WITHOUT_CAUSE)
         return {}
 
 
@@ -128,7 +128,7 @@ def is_current_process() -> bool | None:
     """
     import ray
 
-    actors = _part(
+    actors = _private_attr(
         "ray._private.state", "actors", "a coordinator that Ray has declared dead may still act"
     )
     context = ray.get_runtime_context()
@@ -143,14 +143,16 @@ def is_current_process() -> bool | None:
     return bool((actor["Address"]["NodeID"], actor["Pid"]) == (context.get_node_id(), os.getpid()))
 
 
-def preferring(node_id: str) -> dict[str, str]:
+def node_preference_options(node_id: str) -> dict[str, str]:
     """Return the Ray placement group options that prefer the given node if it has enough capacity."""
     from ray.util.placement_group import placement_group
 
     name = "_soft_target_node_id"
     if name in inspect.signature(placement_group).parameters:
         return {name: node_id}
-    _report(f"placement_group({name})", "the coordinator and replicas may start on any machine")
+    _warn_missing(
+        f"placement_group({name})", "the coordinator and replicas may start on any machine"
+    )
     return {}
 
 
@@ -158,7 +160,7 @@ def actor_id(handle: object) -> Any:
     """Return a Ray actor's ID. The ID survives restarts, but a new actor with the same name gets a new ID."""
     found = getattr(handle, "_actor_id", None)
     if found is None:
-        _report(
+        _warn_missing(
             "ActorHandle._actor_id",
             "a command that missed the end of its run may follow the next run",
         )
@@ -168,59 +170,59 @@ def actor_id(handle: object) -> Any:
 def is_autoscaler_v2() -> bool:
     """Return whether the cluster uses, or may use, Ray's autoscaler v2."""
     without = "the job waits for more machines even if the cluster cannot grow"
-    is_new = _part("ray.autoscaler.v2.utils", "is_autoscaler_v2", without)
+    is_new = _private_attr("ray.autoscaler.v2.utils", "is_autoscaler_v2", without)
     return is_new is None or bool(is_new())
 
 
 def autoscaler_report() -> Mapping[str, Any] | None:
     """Return the autoscaling status from Ray's monitor, or None."""
     without = "the job does not wait for an autoscaler to add machines"
-    key = _part("ray._private.ray_constants", "DEBUG_AUTOSCALING_STATUS", without)
-    value_of = _part("ray.experimental.internal_kv", "_internal_kv_get", without)
+    key = _private_attr("ray._private.ray_constants", "DEBUG_AUTOSCALING_STATUS", without)
+    value_of = _private_attr("ray.experimental.internal_kv", "_internal_kv_get", without)
     found = None if key is None or value_of is None else value_of(key)
     return None if found is None else dict(json.loads(found))
 
 
-def save_size(workers: int, replicas: int) -> None:
+def save_counts(workers: int, replicas: int) -> None:
     """Store a job's numbers of processes in Ray's head, for later processes of the calling actor."""
-    _save("size", [workers, replicas], _WITHOUT_SIZE)
+    _kv_put("size", [workers, replicas], _WITHOUT_SIZE)
 
 
-def saved_size() -> list[int] | None:
-    """Return the numbers that this actor last passed to save_size(), or None."""
-    return _saved("size", _WITHOUT_SIZE)
+def load_process_counts() -> list[int] | None:
+    """Return the numbers that this actor last passed to save_counts(), or None."""
+    return _kv_get("size", _WITHOUT_SIZE)
 
 
 def swap_process() -> ActorProcess | None:
     """Record this process as that of the calling actor, and return the one that was recorded before."""
     import ray
 
-    before = _saved("process", _WITHOUT_CAUSE)
-    _save("process", [ray.get_runtime_context().get_node_id(), os.getpid()], _WITHOUT_CAUSE)
+    before = _kv_get("process", _WITHOUT_CAUSE)
+    _kv_put("process", [ray.get_runtime_context().get_node_id(), os.getpid()], _WITHOUT_CAUSE)
     return None if before is None else ActorProcess(*before)
 
 
-def _save(what: str, values: list[Any], without: str) -> None:
-    if put := _part("ray.experimental.internal_kv", "_internal_kv_put", without):
-        put(_key(what), json.dumps(values))
+def _kv_put(what: str, values: list[Any], without: str) -> None:
+    if put := _private_attr("ray.experimental.internal_kv", "_internal_kv_put", without):
+        put(_kv_key(what), json.dumps(values))
 
 
-def _saved(what: str, without: str) -> list[Any] | None:
-    value_of = _part("ray.experimental.internal_kv", "_internal_kv_get", without)
-    found = None if value_of is None else value_of(_key(what))
+def _kv_get(what: str, without: str) -> list[Any] | None:
+    value_of = _private_attr("ray.experimental.internal_kv", "_internal_kv_get", without)
+    found = None if value_of is None else value_of(_kv_key(what))
     return None if found is None else list(json.loads(found))
 
 
-def _key(what: str) -> str:
+def _kv_key(what: str) -> str:
     import ray
 
     return f"trilith/{what}/{ray.get_runtime_context().get_actor_id()}"
 
 
-def address_here() -> str | None:
+def local_cluster_address() -> str | None:
     """Return the address of the cluster on this machine, or None if there is none or it is unknown."""
     without = "the address of a cluster on this machine must be given explicitly"
-    read = _part("ray._private.utils", "read_ray_address", without)
+    read = _private_attr("ray._private.utils", "read_ray_address", without)
     if read is None:
         return None
     found: str | None = read(os.environ.get("RAY_TMPDIR"))
@@ -230,18 +232,18 @@ def address_here() -> str | None:
 def resolved_host(host: str) -> str:
     """Return the address that Ray actually connects to for a host."""
     without = "connecting may hang if the cluster listens only on loopback"
-    resolve = _part("ray._private.services", "resolve_ip_for_localhost", without)
+    resolve = _private_attr("ray._private.services", "resolve_ip_for_localhost", without)
     return host if resolve is None else str(resolve(host))
 
 
 @contextmanager
-def quiet_ray() -> Iterator[None]:
+def suppress_ray_messages() -> Iterator[None]:
     """Suppress Ray's long message about each dead process, for which it has no setting.
 
     The coordinator reports such failures itself.
     """
     name = "print_to_stdstream"
-    printer = _part(
+    printer = _private_attr(
         "ray._private.worker", name, "Ray prints a long message for each process that exits"
     )
     if printer is None:

@@ -14,8 +14,8 @@ from trilith.cluster.errors import (
     ProcessStartError,
     RunError,
 )
-from trilith.cluster.fleet.ray.connect import connected, uses_tls
-from trilith.cluster.fleet.ray.head import head_watched
+from trilith.cluster.fleet.ray.connect import connect_to_cluster, uses_tls
+from trilith.cluster.fleet.ray.head import monitor_head_node
 from trilith.ps.net.access import DataAccess
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ _CALL_TIMEOUT_S = 10.0
 
 
 @contextmanager
-def running(
+def launch_job(
     job: JobText,
     address: str,
     *,
@@ -52,65 +52,71 @@ def running(
     4. Otherwise, check every machine, reserve resources and start the job.
 
     A failed step stops the processes that this call started. For errors in the block, see
-    ClusterRun.end_after. If this process is killed, the job keeps running. Raises ClusterUnreachableError,
+    ClusterRun.clean_up_after_error. If this process is killed, the job keeps running. Raises ClusterUnreachableError,
     JobRunningError, NotReplacedError, UnfitNodesError, ClusterTooSmallError, StoreError.
     """
     clock = SystemClock()
     step(f"connecting to {address}")
     with (
-        connected(address, show_logs=show_logs) as head,  # 1
-        head_watched(head, notify, clock),
+        connect_to_cluster(address, show_logs=show_logs) as head,  # 1
+        monitor_head_node(head, notify, clock),
     ):
-        from trilith.cluster.fleet.ray.actors import names_of
+        from trilith.cluster.fleet.ray.actors import actor_names
 
-        launch = _Launch(job, wanted, notify, step, clock)
-        if replace and names_of(job.name):
+        launch = _JobLauncher(job, wanted, notify, step, clock)
+        if replace and actor_names(job.name):
             run = launch.replace()  # 2
         else:
             run = launch.attach() or launch.start()  # 3, 4
         try:
             yield run
         except BaseException as error:
-            run.end_after(error)
+            run.clean_up_after_error(error)
             raise
-        run.end()
+        run.clean_up()
 
 
 @contextmanager
-def stopping(name: str, address: str) -> Iterator[Callable[[], JobResult | None]]:
+def job_stopper(name: str, address: str) -> Iterator[Callable[[], JobResult | None]]:
     """Yield a function that stops a job gracefully, and kill whatever is left of the job on exit.
 
     The function returns None if the job has no coordinator. Raises ClusterUnreachableError,
     JobNotRunningError, UnsavedError.
     """
     clock = SystemClock()
-    with connected(address):
-        from trilith.cluster.fleet.ray.actors import find_coordinator, names_of
-        from trilith.cluster.fleet.ray.calls import call
+    with connect_to_cluster(address):
+        from trilith.cluster.fleet.ray.actors import actor_names, find_coordinator
+        from trilith.cluster.fleet.ray.calls import call_actor
         from trilith.cluster.fleet.ray.cluster_run import ClusterRun
-        from trilith.cluster.fleet.ray.placement import groups_held
+        from trilith.cluster.fleet.ray.placement import job_groups
 
         handle = find_coordinator(name)
-        if handle is None and not names_of(name) and not groups_held(name):
+        if handle is None and not actor_names(name) and not job_groups(name):
             raise JobNotRunningError(name)
 
-        def finish() -> JobResult | None:
+        def stop_gracefully() -> JobResult | None:
             if handle is None:
                 return None
-            job: Any = call("the coordinator", handle, "job", _CALL_TIMEOUT_S)
+            job: Any = call_actor("the coordinator", handle, "job", _CALL_TIMEOUT_S)
             run = ClusterRun(
-                job, handle, 0, attached=True, notify=_nobody, step=_nobody, clock=clock
+                job,
+                handle,
+                0,
+                attached=True,
+                notify=_ignore_message,
+                step=_ignore_message,
+                clock=clock,
             )
             return run.finish()
 
         try:
-            yield finish
+            yield stop_gracefully
         finally:
-            _clear(name, _nobody, clock)
+            _clean_up_job(name, _ignore_message, clock)
 
 
 @dataclass(frozen=True, slots=True)
-class _Launch:
+class _JobLauncher:
     """Attaches to, starts or replaces a job on the connected Ray cluster."""
 
     job: JobText
@@ -122,7 +128,7 @@ class _Launch:
     def attach(self) -> ClusterRun | None:
         """Attach to the running job, or return None. Raises JobRunningError if its settings differ."""
         from trilith.cluster.fleet.ray.actors import find_coordinator
-        from trilith.cluster.fleet.ray.calls import call
+        from trilith.cluster.fleet.ray.calls import call_actor
         from trilith.cluster.fleet.ray.replacing import is_being_replaced
 
         name = self.job.name
@@ -132,18 +138,21 @@ class _Launch:
         if handle is None:
             return None
 
-        def ask(method: str, otherwise: object = None) -> Any:
+        def call_coordinator(method: str, otherwise: object = None) -> Any:
             """Call a coordinator method, or return `otherwise` if its Trilith version lacks it."""
             return (
-                call("the coordinator", handle, method, _CALL_TIMEOUT_S)
+                call_actor("the coordinator", handle, method, _CALL_TIMEOUT_S)
                 if hasattr(handle, method)
                 else otherwise
             )
 
         try:
-            if ask("phase") == "handed over":
+            if call_coordinator("phase") == "handed over":
                 return None  # to a command that was then killed
-            difference, run = ask("job").difference(self.job), ask("run", 0)
+            difference, run = (
+                call_coordinator("job").difference(self.job),
+                call_coordinator("run", 0),
+            )
         except ShardUnavailableError as error:
             raise JobRunningError(
                 name, f"its coordinator does not respond ({error.why})"
@@ -155,7 +164,7 @@ class _Launch:
         self.notify(
             f"{name} is already running on this cluster; attached to it. Ctrl-C stops the job"
         )
-        return self._following(handle, run, attached=True)
+        return self._make_run_handle(handle, run, attached=True)
 
     def start(self) -> ClusterRun:
         """Start a job.
@@ -165,8 +174,8 @@ class _Launch:
         3. Start the job's processes.
         """
         plan = self.job.config()
-        _clear(plan.name, self.notify, self.clock)  # 1
-        return self._begin(plan, *self._look_around(plan), run=0)  # 2, 3
+        _clean_up_job(plan.name, self.notify, self.clock)  # 1
+        return self._start_run(plan, *self._inspect_cluster(plan), run=0)  # 2, 3
 
     def replace(self) -> ClusterRun:
         """Replace a job with zero serving downtime.
@@ -177,28 +186,32 @@ class _Launch:
 
         If this process is killed at any step, the old replicas keep serving, and the command can be repeated.
         """
-        from trilith.cluster.fleet.ray.ending import end_all
-        from trilith.cluster.fleet.ray.replacing import check, hand_over, replacement_lock
+        from trilith.cluster.fleet.ray.ending import kill_job_actors
+        from trilith.cluster.fleet.ray.replacing import (
+            check_replaceable,
+            hand_over,
+            replacement_lock,
+        )
 
         plan = self.job.config()
         with ExitStack() as stack:
             try:
                 stack.enter_context(replacement_lock(plan.name))
-                nodes, events = self._look_around(plan)  # 1
+                nodes, events = self._inspect_cluster(plan)  # 1
                 self.step("checking the job against its source, its store and the cluster")
-                check(self.job, plan, self.wanted, events, self.notify)
+                check_replaceable(self.job, plan, self.wanted, events, self.notify)
             except BaseException:
                 self.notify(f"no process of {plan.name} was stopped")
                 raise
             self.step("stopping the old run, except for its replicas")
             old = hand_over(plan.name, self.notify)  # 2
-            end_all(plan.name, self.clock, but=old)
+            kill_job_actors(plan.name, self.clock, but=old)
             run = max((replica.run + 1 for replica in old), default=0)
-            return self._begin(plan, nodes, events, run=run)  # 3
+            return self._start_run(plan, nodes, events, run=run)  # 3
 
-    def _look_around(self, plan: JobConfig) -> tuple[int, EventsPlace | None]:
+    def _inspect_cluster(self, plan: JobConfig) -> tuple[int, EventsPlace | None]:
         """Check the cluster's machines, and return their number and the location of the events service."""
-        from trilith.cluster.fleet.ray.events_place import find_place
+        from trilith.cluster.fleet.ray.events_place import choose_events_location
         from trilith.cluster.fleet.ray.probe import check_nodes
 
         if plan.store is None:
@@ -210,9 +223,9 @@ class _Launch:
         if not plan.closes_loop:
             return nodes, None
         self.step("looking for the machine that has the streams")
-        return nodes, find_place(plan, plan.cluster.start_timeout_s)
+        return nodes, choose_events_location(plan, plan.cluster.start_timeout_s)
 
-    def _begin(
+    def _start_run(
         self, plan: JobConfig, nodes: int, events: EventsPlace | None, *, run: int
     ) -> ClusterRun:
         """Start the processes of a run, and leave none running on failure.
@@ -223,12 +236,12 @@ class _Launch:
         """
         from trilith.cluster.fleet.ray.actors import make_coordinator
         from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
-        from trilith.cluster.fleet.ray.ending import end_run
+        from trilith.cluster.fleet.ray.ending import kill_run
         from trilith.cluster.fleet.ray.placement import (
             coordinator_placement,
             job_placements,
             replica_groups,
-            reserve,
+            reserve_groups,
         )
         from trilith.cluster.fleet.ray.spreading import Spreader
 
@@ -243,36 +256,42 @@ class _Launch:
             self.step(f"reserving resources on {nodes} machine(s)")
             others = job_placements(name, cluster, replica_groups(name))
             waiting = cluster.start_timeout_s, self.notify, clock
-            reserve([coordinator_placement(name, cluster)], *waiting, num_cpus=num_cpus)  # 2
+            reserve_groups([coordinator_placement(name, cluster)], *waiting, num_cpus=num_cpus)  # 2
             Spreader(name, plan.serve.parts).reserve(
                 others, *waiting, num_cpus=num_cpus, machines_before=nodes
             )
             self.step("starting the coordinator")
             encrypt = uses_tls() if cluster.encrypt is None else cluster.encrypt
-            given = (self.job, DataAccess.draw(clock, encrypt=encrypt), self.wanted, events, run)
+            given = (
+                self.job,
+                DataAccess.generate(clock, encrypt=encrypt),
+                self.wanted,
+                events,
+                run,
+            )
             handle = make_coordinator(
                 name, CoordinatorActor, given, cluster.resources.coordinator
             )  # 3
         except BaseException:
             self.step("stopping the job's processes")
-            end_run(name, run, self.notify, clock)
+            kill_run(name, run, self.notify, clock)
             raise
-        return self._following(handle, run, attached=False)
+        return self._make_run_handle(handle, run, attached=False)
 
     def _start_events(self, plan: JobConfig, place: EventsPlace) -> None:
-        from trilith.cluster.fleet.ray.actors import make_events
-        from trilith.cluster.fleet.ray.calls import call
+        from trilith.cluster.fleet.ray.actors import make_events_actor
+        from trilith.cluster.fleet.ray.calls import call_actor
         from trilith.cluster.fleet.ray.events_actor import EventsActor
 
         self.step(f"starting the events service on {place.machine}")
         needs = plan.cluster.resources.events
-        handle = make_events(plan.name, EventsActor, (self.job,), needs, place.node_id())
+        handle = make_events_actor(plan.name, EventsActor, (self.job,), needs, place.node_id())
         try:
-            call("the events service", handle, "hello", plan.cluster.start_timeout_s)
+            call_actor("the events service", handle, "hello", plan.cluster.start_timeout_s)
         except ShardUnavailableError as error:
             raise ProcessStartError(f"the events service on {place.machine}", error.why) from error
 
-    def _following(self, coordinator: Any, run: int, *, attached: bool) -> ClusterRun:
+    def _make_run_handle(self, coordinator: Any, run: int, *, attached: bool) -> ClusterRun:
         from trilith.cluster.fleet.ray.cluster_run import ClusterRun
 
         return ClusterRun(
@@ -286,22 +305,22 @@ class _Launch:
         )
 
 
-def _clear(job: str, notify: Callable[[str], None], clock: Clock) -> None:
+def _clean_up_job(job: str, notify: Callable[[str], None], clock: Clock) -> None:
     """Remove everything left of a job, stopping serving replicas gracefully. Raises RunError if any remains."""
-    from trilith.cluster.fleet.ray.actors import end
-    from trilith.cluster.fleet.ray.ending import end_all
+    from trilith.cluster.fleet.ray.actors import kill_actor
+    from trilith.cluster.fleet.ray.ending import kill_job_actors
     from trilith.cluster.fleet.ray.names import coordinator_name
-    from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire
+    from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire_replicas
 
-    end(coordinator_name(job))  # it would recreate the replicas
+    kill_actor(coordinator_name(job))  # it would recreate the replicas
     if serving := [replica for replica in find_replicas(job) if replica.may_be_serving]:
         notify(
             f"stopping {len(serving)} old replica(s); with --replace they would keep serving until "
             "the new ones are ready"
         )
-        retire(serving)
-    end_all(job, clock)
+        retire_replicas(serving)
+    kill_job_actors(job, clock)
 
 
-def _nobody(message: str) -> None:
+def _ignore_message(message: str) -> None:
     del message

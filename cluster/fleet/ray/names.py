@@ -32,7 +32,7 @@ def replica_name(job: str, number: int, run: int) -> str:
     return f"{job}.replica-{number}" + (f".{run}" if run else "")
 
 
-def replica_named(job: str, name: str) -> tuple[int, int] | None:
+def parse_replica_name(job: str, name: str) -> tuple[int, int] | None:
     """Parse a replica's number and run from an actor name, or return None for other actors."""
     found = re.fullmatch(re.escape(job) + r"\.replica-(\d+)(?:\.(\d+))?", name)
     return None if found is None else (int(found[1]), int(found[2] or 0))
@@ -43,13 +43,13 @@ def replica_group_name(job: str, first: int) -> str:
     return f"{job}.replicas" + (f"-from-{first}" if first else "")
 
 
-def first_replica_in(job: str, name: str) -> int | None:
+def parse_first_replica(job: str, name: str) -> int | None:
     """Parse the first replica number from a placement group's name, or return None for other groups."""
     found = re.fullmatch(re.escape(job) + r"\.replicas(?:-from-(\d+))?", name)
     return None if found is None else int(found[1] or 0)
 
 
-def replacing_name(job: str) -> str:
+def replacement_lock_name(job: str) -> str:
     """Return the name of the placement group that serves as the lock for replacing a job."""
     return f"{job}.replacing"
 
@@ -59,6 +59,6 @@ def member_name(job: str, member: str) -> str:
     return f"{job}.{member}"
 
 
-def belongs_to(job: str, name: str) -> bool:
+def belongs_to_job(job: str, name: str) -> bool:
     prefix = f"{job}."
     return name.startswith(prefix) and _MEMBER.fullmatch(name[len(prefix) :]) is not None

@@ -1,6 +1,6 @@
 """The checks that run as Ray tasks on the cluster's machines.
 
-inquire() is pickled by value, because the machine may lack this version of trilith. It therefore imports
+describe_node() is pickled by value, because the machine may lack this version of trilith. It therefore imports
 inside its body and returns plain values.
 """
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 
-def inquire(store: str) -> dict[str, Any]:
+def describe_node(store: str) -> dict[str, Any]:
     """Describe this machine's Python, code, and view of the store at the given URL.
 
     The `store` entry is the store's creation time in microseconds, or None if there is no store.
@@ -29,7 +29,7 @@ def inquire(store: str) -> dict[str, Any]:
         "store_fault": None,
     }
 
-    def said(error: BaseException) -> str:
+    def format_error(error: BaseException) -> str:
         return f"{type(error).__name__}: {error}".partition("\n")[0]
 
     try:
@@ -37,7 +37,7 @@ def inquire(store: str) -> dict[str, Any]:
 
         found["fingerprint"] = code_fingerprint()
     except Exception as error:  # noqa: BLE001  # whatever it is, it is that machine's fault
-        found["trilith_fault"] = said(error)
+        found["trilith_fault"] = format_error(error)
         return found
     try:
         from trilith.ps.store.identity import read_identity
@@ -47,7 +47,7 @@ def inquire(store: str) -> dict[str, Any]:
         identity = read_identity(open_location(store, deadline_s=20.0))
         found["store"] = None if identity is None else identity.created_us
     except Exception as error:  # noqa: BLE001
-        found["store_fault"] = said(error)
+        found["store_fault"] = format_error(error)
     return found
 
 

@@ -11,10 +11,10 @@ import ray
 from ray.exceptions import RayError
 
 from trilith.cluster.coordinator.status import replica_heartbeats
-from trilith.cluster.fleet.ray.actors import end, find_actor, names_of
-from trilith.cluster.fleet.ray.calls import error_line
-from trilith.cluster.fleet.ray.names import replica_named
-from trilith.cluster.fleet.ray.placement import release, replica_groups
+from trilith.cluster.fleet.ray.actors import actor_names, find_actor, kill_actor
+from trilith.cluster.fleet.ray.calls import ray_error_reason
+from trilith.cluster.fleet.ray.names import parse_replica_name
+from trilith.cluster.fleet.ray.placement import release_groups, replica_groups
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -54,25 +54,25 @@ def find_replicas(job: str, *, but_run: int | None = None) -> list[FoundReplica]
     """Return a job's replicas and their current state, optionally excluding one run."""
     actors = [
         (name, *found, handle)
-        for name in names_of(job)
-        if (found := replica_named(job, name)) is not None and found[1] != but_run
+        for name in actor_names(job)
+        if (found := parse_replica_name(job, name)) is not None and found[1] != but_run
         if (handle := find_actor(name)) is not None
     ]
     requested = {
         name: handle.standing.remote() for name, *_, handle in actors if hasattr(handle, "standing")
     }
-    answers = _answers(requested, _CALL_TIMEOUT_S)
+    answers = _get_results(requested, _CALL_TIMEOUT_S)
     return [FoundReplica(*actor, answers.get(actor[0])) for actor in actors]
 
 
-def leave_behind(replicas: Sequence[FoundReplica]) -> None:
+def detach_replicas(replicas: Sequence[FoundReplica]) -> None:
     """Tell replicas to stop sending heartbeats and keep their current weights."""
-    _answers(
+    _get_results(
         {replica.name: replica.handle.stay_behind.remote() for replica in replicas}, _CALL_TIMEOUT_S
     )
 
 
-def retire(replicas: Sequence[FoundReplica]) -> None:
+def retire_replicas(replicas: Sequence[FoundReplica]) -> None:
     """Stop replicas gracefully and in parallel, then kill their actors."""
     limits_s = [replica.state["stop_s"] for replica in replicas if replica.state is not None]
     stopping = {
@@ -80,12 +80,12 @@ def retire(replicas: Sequence[FoundReplica]) -> None:
         for replica in replicas
         if replica.state is not None
     }
-    _answers(stopping, max(limits_s, default=0.0))
+    _get_results(stopping, max(limits_s, default=0.0))
     for replica in replicas:
-        end(replica.name)
+        kill_actor(replica.name)
 
 
-class TakeOver:
+class ReplicaTakeover:
     """The coordinator's task that stops the replicas of earlier runs once all replicas of `run` serve."""
 
     def __init__(self, job: str, run: int, clock: Clock, notify: Callable[[str], None]) -> None:
@@ -94,7 +94,7 @@ class TakeOver:
         self._clock = clock
         self._notify = notify
         self._closed = threading.Event()
-        self._retiring = threading.Lock()
+        self._retire_lock = threading.Lock()
 
     def start(self, job: CoordinatorContext) -> None:
         """Start a background task that stops the old replicas once all new replicas are serving."""
@@ -105,25 +105,27 @@ class TakeOver:
 
     def close(self) -> None:
         """Cancel the replacement of old replicas, and wait for those that are already stopping."""
-        with self._retiring:
+        with self._retire_lock:
             self._closed.set()
 
     def _take_over(self, job: CoordinatorContext) -> None:
         if not find_replicas(self._name, but_run=self._run):
             return  # an earlier coordinator has already done it
-        self._wait_serving(job)
-        with self._retiring:
+        self._wait_until_serving(job)
+        with self._retire_lock:
             if self._closed.is_set():
                 return
             old = find_replicas(self._name, but_run=self._run)
-            retire(old)
+            retire_replicas(old)
             rooms = replica_groups(self._name).items()
-            release(self._name, [name for name, of in rooms if of.start >= job.fleet.replicas])
+            release_groups(
+                self._name, [name for name, of in rooms if of.start >= job.fleet.replicas]
+            )
         self._notify(
             f"the new replicas have taken over, and {len(old)} old replica(s) have stopped"
         )
 
-    def _wait_serving(self, job: CoordinatorContext) -> None:
+    def _wait_until_serving(self, job: CoordinatorContext) -> None:
         """Wait until all new replicas serve or close() is called. Log each late or failing replica once."""
         late_s = self._clock.monotonic_s() + job.plan.cluster.start_timeout_s
         reported: set[int] = set()
@@ -146,7 +148,7 @@ class TakeOver:
                     )
 
 
-def _answers(requested: Mapping[str, ObjectRef], deadline_s: float) -> dict[str, Any]:
+def _get_results(requested: Mapping[str, ObjectRef], deadline_s: float) -> dict[str, Any]:
     """Return the results that arrive in time, by actor name, and log the other calls."""
     if requested:
         ray.wait([*requested.values()], num_returns=len(requested), timeout=deadline_s)
@@ -155,5 +157,5 @@ def _answers(requested: Mapping[str, ObjectRef], deadline_s: float) -> dict[str,
         try:
             answers[name] = ray.get(call, timeout=_POLL_S)
         except RayError as error:
-            logger.warning("%s does not respond: %s", name, error_line(error))
+            logger.warning("%s does not respond: %s", name, ray_error_reason(error))
     return answers

@@ -18,12 +18,12 @@ from ray.util.placement_group import (
 
 from trilith.base.clock import SystemClock
 from trilith.cluster.errors import ClusterTooSmallError
-from trilith.cluster.fleet.ray.internals import free_by_node, preferring
+from trilith.cluster.fleet.ray.internals import free_by_node, node_preference_options
 from trilith.cluster.fleet.ray.names import (
-    belongs_to,
+    belongs_to_job,
     coordinator_name,
-    first_replica_in,
     member_name,
+    parse_first_replica,
     replica_group_name,
     shard_group_name,
 )
@@ -63,14 +63,12 @@ class PlacementRequest:
 
     @property
     def bundles(self) -> list[dict[str, float]]:
-        return [self.needs.bundle() or dict(_NEXT_TO_NOTHING) for _ in range(self.processes)]
+        return [self.needs.to_ray_bundle() or dict(_NEXT_TO_NOTHING) for _ in range(self.processes)]
 
     def __str__(self) -> str:
         suffix = " each" if self.processes > 1 else ""
         apart = ", on separate machines" if self.apart == "required" and self.processes > 1 else ""
-        return (
-            f"{self.what}: {self.processes} × {resources_text(self.needs.bundle())}{suffix}{apart}"
-        )
+        return f"{self.what}: {self.processes} × {format_resources(self.needs.to_ray_bundle())}{suffix}{apart}"
 
 
 def coordinator_placement(job: str, plan: ClusterSection) -> PlacementRequest:
@@ -121,7 +119,7 @@ def replica_placements(
     return [PlacementRequest(name, what, needs, 1, "preferred") for name in names]
 
 
-def summarized(rooms: Sequence[PlacementRequest]) -> list[PlacementRequest]:
+def merge_requests(rooms: Sequence[PlacementRequest]) -> list[PlacementRequest]:
     """Merge the requests for the same kind of process, for messages."""
     kinds = (list(same) for _, same in groupby(rooms, key=lambda room: room.what))
     return [replace(same[0], processes=sum(room.processes for room in same)) for same in kinds]
@@ -132,7 +130,7 @@ def replica_groups(job: str) -> dict[str, range]:
     return {
         group["name"]: range(first, first + len(group["bundles"]))
         for group in live_groups()
-        if (first := first_replica_in(job, group["name"])) is not None
+        if (first := parse_first_replica(job, group["name"])) is not None
     }
 
 
@@ -141,13 +139,13 @@ def bundle_nodes(job: str) -> list[tuple[str, int, str]]:
     return [
         (group["name"], bundle, node)
         for group in live_groups()
-        if belongs_to(job, group["name"])
+        if belongs_to_job(job, group["name"])
         for bundle, node in group["bundles_to_node_id"].items()
         if node
     ]
 
 
-def is_as_wanted(room: PlacementRequest) -> bool:
+def matches_existing_group(room: PlacementRequest) -> bool:
     """Return False if a placement group with this name exists but has different resources or strategy."""
     return all(
         group["bundles"][0] == room.bundles[0]
@@ -159,10 +157,10 @@ def is_as_wanted(room: PlacementRequest) -> bool:
 
 def has_group(name: str) -> bool:
     """Return whether a placement group of this name exists, even if it is still pending."""
-    return name in _names()
+    return name in _all_group_names()
 
 
-def reserve(
+def reserve_groups(
     rooms: Sequence[PlacementRequest],
     timeout_s: float,
     notify: Callable[[str], None],
@@ -177,7 +175,7 @@ def reserve(
     pending groups, and may raise to end the wait.
     """
     clock = clock or SystemClock()
-    there = _names()
+    there = _all_group_names()
     groups: list[tuple[PlacementRequest, PlacementGroup]] = []
     if rooms and rooms[0].preferred_node is not None:
         _wait_for_preferred(rooms[0], clock)
@@ -185,10 +183,10 @@ def reserve(
         for room in rooms:
             if room.name not in there:
                 group = placement_group(
-                    room.bundles, name=room.name, lifetime="detached", **_strategy_of(room)
+                    room.bundles, name=room.name, lifetime="detached", **_strategy_options(room)
                 )
                 groups.append((room, group))
-        _wait(groups, timeout_s, notify, clock, num_cpus, on_wait)
+        _wait_for_groups(groups, timeout_s, notify, clock, num_cpus, on_wait)
     except BaseException:
         for _, group in groups:
             remove_placement_group(group)
@@ -208,13 +206,13 @@ def _nodes_with(bundle: Mapping[str, float]) -> list[str]:
     return [node for node, free in nodes if all(free.get(r, 0.0) >= n for r, n in bundle.items())]
 
 
-def _strategy_of(room: PlacementRequest) -> dict[str, Any]:
+def _strategy_options(room: PlacementRequest) -> dict[str, Any]:
     if room.preferred_node is None:
         return {"strategy": _STRATEGY[room.apart]}
-    return {"strategy": "STRICT_PACK", **preferring(room.preferred_node)}
+    return {"strategy": "STRICT_PACK", **node_preference_options(room.preferred_node)}
 
 
-def _wait(
+def _wait_for_groups(
     groups: Sequence[tuple[PlacementRequest, PlacementGroup]],
     timeout_s: float,
     notify: Callable[[str], None],
@@ -226,7 +224,7 @@ def _wait(
     waiting, reported = list(groups), False
     while waiting:
         waited_s = clock.monotonic_s() - began_s
-        missing = summarized([room for room, _ in waiting])
+        missing = merge_requests([room for room, _ in waiting])
         if waited_s >= timeout_s:
             wanted = [str(room) for room in missing]
             raise ClusterTooSmallError(timeout_s, wanted, free_resources(), num_cpus)
@@ -241,16 +239,16 @@ def _wait(
             waiting.pop(0)
 
 
-def node_of(room: str) -> str:
+def group_node_id(room: str) -> str:
     """Return the ID of the node that holds a placement group's first bundle. Raises ValueError."""
     node_id: str = placement_group_table(get_placement_group(room))["bundles_to_node_id"][0]
     return node_id
 
 
-def release(job: str, names: Sequence[str] | None = None) -> None:
+def release_groups(job: str, names: Sequence[str] | None = None) -> None:
     """Remove the named placement groups of a job, or all of them."""
-    for name in _names():
-        if belongs_to(job, name) and (names is None or name in names):
+    for name in _all_group_names():
+        if belongs_to_job(job, name) and (names is None or name in names):
             with suppress(ValueError):
                 remove_placement_group(get_placement_group(name))
 
@@ -258,28 +256,28 @@ def release(job: str, names: Sequence[str] | None = None) -> None:
 def wait_released(names: Sequence[str], clock: Clock) -> bool:
     """Wait until Ray has removed the named placement groups. Return False on timeout."""
     until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
-    while _names().intersection(names):
+    while _all_group_names().intersection(names):
         if clock.monotonic_s() >= until_s:
             return False
         pause.wait(_POLL_S)  # Ray has no event for this
     return True
 
 
-def groups_held(job: str) -> list[str]:
-    return sorted(name for name in _names() if belongs_to(job, name))
+def job_groups(job: str) -> list[str]:
+    return sorted(name for name in _all_group_names() if belongs_to_job(job, name))
 
 
 def free_resources() -> list[str]:
     """Describe each machine's free resources, one line per machine."""
     free = free_by_node()
     return sorted(
-        f"{node_name(node)} has {resources_text(free.get(node['NodeID'], {}))}"
+        f"{node_name(node)} has {format_resources(free.get(node['NodeID'], {}))}"
         for node in ray.nodes()
         if node["Alive"]
     )
 
 
-def resources_text(resources: Mapping[str, float]) -> str:
+def format_resources(resources: Mapping[str, float]) -> str:
     parts = []
     for name, amount in sorted(resources.items()):
         if name.startswith(("node:", "object_store_memory", "bundle_group")) or "_group_" in name:
@@ -296,5 +294,5 @@ def live_groups() -> list[dict[str, Any]]:
     return [group for group in placement_group_table().values() if group["state"] != "REMOVED"]
 
 
-def _names() -> set[str]:
+def _all_group_names() -> set[str]:
     return {group["name"] for group in live_groups() if group["name"]}

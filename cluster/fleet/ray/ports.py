@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
 
-from trilith.cluster.fleet.ray.calls import result_of, submit
+from trilith.cluster.fleet.ray.calls import submit_call, wait_for_result
 from trilith.ps.server.port import LOAD_S, Work, time_left_s
 from trilith.ps.server.shard_server import ShardServer
 
@@ -96,10 +96,10 @@ class ActorPort:
     ) -> R:
         """Call a method of the shard server in its actor. Raises ShardUnavailableError on a timeout."""
         name = method.__name__
-        requested = submit(self._where, self._handle(), name, *args, **named)
+        requested = submit_call(self._where, self._handle(), name, *args, **named)
 
         def extend() -> float:
             return time_left_s(self, _WORK[name], deadline_s) if name in _WORK else 0.0
 
-        response: R = result_of(self._where, name, requested, deadline_s, extend)
+        response: R = wait_for_result(self._where, name, requested, deadline_s, extend)
         return response

@@ -5,7 +5,7 @@ from __future__ import annotations
 import platform
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.fingerprint import code_fingerprint, describe
+from trilith.base.fingerprint import code_fingerprint, format_fingerprint
 from trilith.cluster.errors import NodeFault, UnfitNodesError
 from trilith.cluster.fleet.ray import node_check
 from trilith.ps.store.identity import ensure_identity, read_identity
@@ -31,10 +31,10 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> int:
     from ray.exceptions import GetTimeoutError, RayError
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    created_us, timeout_s = _identity(store, clock), max(timeout_s, PROBE_S)
+    created_us, timeout_s = _store_created_us(store, clock), max(timeout_s, PROBE_S)
     cloudpickle.register_pickle_by_value(node_check)
     try:
-        task = ray.remote(num_cpus=0, max_retries=0)(node_check.inquire)
+        task = ray.remote(num_cpus=0, max_retries=0)(node_check.describe_node)
         requested = {
             task.options(
                 scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
@@ -61,7 +61,7 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> int:
         except (RayError, GetTimeoutError) as error:
             faults.append(NodeFault(name, f"cannot be checked: {first_line(error)}"))
             continue
-        faults += [NodeFault(name, fault) for fault in _faults(response, store, created_us)]
+        faults += [NodeFault(name, fault) for fault in _node_faults(response, store, created_us)]
     if faults:
         raise UnfitNodesError(sorted(faults, key=str))
     return len(requested)
@@ -79,14 +79,14 @@ def first_line(error: BaseException) -> str:
     return lines[0].strip() if lines else type(error).__name__
 
 
-def _identity(store: str, clock: Clock) -> int | None:
+def _store_created_us(store: str, clock: Clock) -> int | None:
     location = open_location(store)
     ensure_identity(location, clock.now_us())
     identity = read_identity(location)
     return None if identity is None else identity.created_us
 
 
-def _faults(response: Mapping[str, Any], store: str, created_us: int | None) -> list[str]:
+def _node_faults(response: Mapping[str, Any], store: str, created_us: int | None) -> list[str]:
     python = platform.python_version()
     if response["python"].split(".")[:2] != python.split(".")[:2]:
         return [
@@ -98,7 +98,10 @@ def _faults(response: Mapping[str, Any], store: str, created_us: int | None) -> 
     if response["trilith_fault"] is not None:
         return [f"trilith cannot be loaded ({response['trilith_fault']}); install the wheel there"]
     if response["fingerprint"] != code_fingerprint():
-        other, own = describe(response["fingerprint"]), describe(code_fingerprint())
+        other, own = (
+            format_fingerprint(response["fingerprint"]),
+            format_fingerprint(code_fingerprint()),
+        )
         return [
             (
                 f"runs different code: {other}, but this machine runs {own}. Install the same wheel on "

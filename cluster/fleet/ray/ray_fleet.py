@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
-from trilith.cluster.coordinator.pace import is_slowed
+from trilith.cluster.coordinator.pace import is_throttled
 from trilith.cluster.errors import ClusterTooSmallError
-from trilith.cluster.fleet.ray.actors import end, make_member
-from trilith.cluster.fleet.ray.calls import call, submit
-from trilith.cluster.fleet.ray.capacity import check_capacity, free_text, wanted_text
-from trilith.cluster.fleet.ray.ending import end_surplus
+from trilith.cluster.fleet.ray.actors import kill_actor, make_member_actor
+from trilith.cluster.fleet.ray.calls import call_actor, submit_call
+from trilith.cluster.fleet.ray.capacity import check_capacity, describe_free, describe_requests
+from trilith.cluster.fleet.ray.ending import remove_surplus_actors
 from trilith.cluster.fleet.ray.events_place import MachineGoneError
-from trilith.cluster.fleet.ray.internals import save_size, saved_size
+from trilith.cluster.fleet.ray.internals import load_process_counts, save_counts
 from trilith.cluster.fleet.ray.names import (
     instance_name,
     member_name,
@@ -27,8 +27,8 @@ from trilith.cluster.fleet.ray.names import (
 )
 from trilith.cluster.fleet.ray.old_replicas import find_replicas
 from trilith.cluster.fleet.ray.placement import (
-    groups_held,
-    release,
+    job_groups,
+    release_groups,
     replica_groups,
     replica_placements,
     shard_placement,
@@ -79,7 +79,7 @@ class RayFleet:
     """Starts and supervises a job's processes as Ray actors. The placement groups must already be reserved.
 
     `plan.replicas` must be set. After resharding, the existing placement groups determine the shard count.
-    After scaling, saved_size() determines the numbers of workers and replicas.
+    After scaling, load_process_counts() determines the numbers of workers and replicas.
     `notify` is called with a message when a process dies or comes back.
     """
 
@@ -99,13 +99,13 @@ class RayFleet:
         self._clock = clock
         self._notify = notify
         self._watch = ActorWatcher(clock, notify, plan.hang_timeout_s, plan.start_timeout_s)
-        self._changing, self._scaling = threading.Lock(), threading.Lock()
+        self._lock, self._scale_lock = threading.Lock(), threading.Lock()
         self._instances: list[tuple[ActorInstance, ...]] = []
         self._rows_bytes: dict[int, int | None] = {}
-        workers, replicas = saved_size() or (plan.workers, plan.replicas or 0)
+        workers, replicas = load_process_counts() or (plan.workers, plan.replicas or 0)
         self._workers = self._new_workers(range(workers))
         self._replicas = self._new_replicas(range(replicas))
-        self._events = self._events_member()
+        self._events = self._watched_events_actors()
 
     def start_events(self) -> None:
         """Start and supervise the events actor, if the job has one. Idempotent."""
@@ -113,25 +113,27 @@ class RayFleet:
             self._watch.add(self._events)
             self._watch.start()
 
-    def joining(self) -> JoinStatus | None:
+    def join_status(self) -> JoinStatus | None:
         """Return the joiner's status, or None if there is no joiner or it does not respond."""
         for member in self._events:
-            if self._watch.fault_of(member) is not None:
+            if self._watch.actor_fault(member) is not None:
                 continue  # the call would only time out
             with suppress(PsError):
-                found: JoinStatus | None = call(member.name, member.handle, "joining", _JOINED_S)
+                found: JoinStatus | None = call_actor(
+                    member.name, member.handle, "joining", _JOINED_S
+                )
                 return found
         return None
 
-    def end_events(self, timeout_s: float) -> None:
+    def stop_events_actor(self, timeout_s: float) -> None:
         """Stop the events actor gracefully. Call this when no other process needs it."""
         for member in self._events:
             with suppress(PsError):
-                call(member.name, member.handle, "stop", timeout_s)
+                call_actor(member.name, member.handle, "stop", timeout_s)
 
     def start(self) -> None:
         """Start all actors or find the running ones. Returns before they are up."""
-        self._add_shards(max(self._plan.shards, _shards_held(self._job)))
+        self._add_shards(max(self._plan.shards, _reserved_shard_count(self._job)))
         self._watch.add([*self._workers, *self._replicas])
         if not self._watch.is_running:
             self._watch.start()
@@ -140,9 +142,9 @@ class RayFleet:
         """Stop supervising the actors, which keep running."""
         self._watch.close()
 
-    def let_go(self) -> None:
+    def stop_restarting(self) -> None:
         """Stop restarting and reporting actors that exit, because the job is ending."""
-        self._watch.let_go()
+        self._watch.stop_restarting()
 
     def wait_ended(self, timeout_s: float, *, but_replicas: bool = False) -> bool:
         """Wait for workers and replicas to exit. Return False on timeout."""
@@ -150,19 +152,19 @@ class RayFleet:
         return self._watch.wait_down([*self._workers, *replicas], timeout_s)
 
     @property
-    def members(self) -> list[WatchedActor]:
+    def watched_actors(self) -> list[WatchedActor]:
         instances = [instance.member for instances in self._instances for instance in instances]
         return [*self._events, *instances, *self._workers, *self._replicas]
 
     def wait_up(self, timeout_s: float) -> list[WatchedActor]:
         """Wait until all actors are up, and return those that are not."""
-        return self._watch.wait_up(self.members, timeout_s)
+        return self._watch.wait_up(self.watched_actors, timeout_s)
 
     def take_over(self, timeout_s: float) -> None:
         """Find the actors of the previous coordinator. Those that do not respond in time count as down."""
-        self._watch.miss(self.wait_up(timeout_s))
-        if saved_size():  # the previous coordinator may have died while scaling
-            threading.Thread(target=self._end_surplus, name="surplus", daemon=True).start()
+        self._watch.mark_failed_if_down(self.wait_up(timeout_s))
+        if load_process_counts():  # the previous coordinator may have died while scaling
+            threading.Thread(target=self._remove_surplus, name="surplus", daemon=True).start()
 
     @property
     def replica_reports(self) -> list[ReplicaHeartbeat]:
@@ -173,34 +175,36 @@ class RayFleet:
         instances = self._instances
         return instances[shard] if shard < len(instances) else ()
 
-    def capacity_for(self, shards: int) -> str | None:
-        rooms = self._rooms_to(shards)
-        if rooms and (awaited := check_capacity(self._job, "shards", rooms, self._held_beside())):
-            return f"there is no capacity yet for {wanted_text(rooms)}; {free_text()}; {awaited}"
-        return f"there is capacity for {wanted_text(rooms)}" if rooms else None
+    def describe_capacity(self, shards: int) -> str | None:
+        rooms = self._new_shard_placements(shards)
+        if rooms and (
+            awaited := check_capacity(self._job, "shards", rooms, self._ungrouped_resources())
+        ):
+            return f"there is no capacity yet for {describe_requests(rooms)}; {describe_free()}; {awaited}"
+        return f"there is capacity for {describe_requests(rooms)}" if rooms else None
 
     def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
-        with self._changing:
+        with self._lock:
             more = range(len(self._instances), shards)
-            self._reserve("shards", self._rooms_to(shards), deadline_s, requested)
-            self._rows_bytes[shards] = self._factory.rows_bytes(shards)
+            self._reserve("shards", self._new_shard_placements(shards), deadline_s, requested)
+            self._rows_bytes[shards] = self._factory.shard_memory_limit_bytes(shards)
             self._add_shards(shards)
         members = [instance.member for shard in more for instance in self._instances[shard]]
         try:
-            self._wait_ready(members, deadline_s, requested)
+            self._wait_until_ready(members, deadline_s, requested)
         except PsError:
             self.retire(more.start)
             raise
 
     def retire(self, shards: int) -> None:
-        with self._changing:
+        with self._lock:
             gone = range(shards, len(self._instances))
             members = [instance.member for shard in gone for instance in self._instances[shard]]
             self._watch.remove(members)
             for member in members:
-                end(member.actor)
+                kill_actor(member.actor)
             del self._instances[shards:]
-            release(self._job, [shard_group_name(self._job, shard) for shard in gone])
+            release_groups(self._job, [shard_group_name(self._job, shard) for shard in gone])
 
     @contextmanager
     def scaling(
@@ -215,8 +219,8 @@ class RayFleet:
                 "the replicas share one reservation, which Ray cannot resize; stop the job, and "
                 "start it with cluster.replicas_apart: preferred or with the new number of replicas"
             )
-        with self._scaling:
-            save_size(self.workers, self.replicas)  # so that a successor cleans up after a crash
+        with self._scale_lock:
+            save_counts(self.workers, self.replicas)  # so that a successor cleans up after a crash
             rooms = worker_placements(job, plan)[self.workers :]
             rooms += replica_placements(job, plan, replica_groups(job))
             self._reserve("processes", rooms, deadline_s, requested)
@@ -225,16 +229,16 @@ class RayFleet:
         added = all_workers[self.workers :] + all_replicas[self.replicas :]
 
         def commit() -> None:
-            save_size(workers, replicas)
+            save_counts(workers, replicas)
             self._workers, self._replicas = all_workers[:workers], all_replicas[:replicas]
 
         try:
             self._watch.add(added)
-            self._wait_ready(added, deadline_s, requested)
+            self._wait_until_ready(added, deadline_s, requested)
             yield commit
         finally:
             self._watch.remove(all_workers[self.workers :] + all_replicas[self.replicas :])
-            self._end_surplus()
+            self._remove_surplus()
 
     def worker_process(self, worker: int) -> str | None:
         workers = self._workers
@@ -260,17 +264,17 @@ class RayFleet:
     def run_store_tasks(self) -> RayTasks:
         return RayTasks(self._job, self._factory.store, self._clock, lambda: self._watch.is_closed)
 
-    def absent(self) -> Mapping[str, str]:
+    def down_reasons(self) -> Mapping[str, str]:
         """Return why each failed actor is down. Actors that are starting for the first time are omitted."""
-        faults = ((member.name, self._watch.fault_of(member)) for member in self.members)
+        faults = ((member.name, self._watch.actor_fault(member)) for member in self.watched_actors)
         return {name: fault for name, fault in faults if fault is not None}
 
-    def nudge(self) -> None:
+    def request_heartbeat(self) -> None:
         """Wake the workers, which may be resting. Other heartbeats keep their intervals."""
-        for member in () if is_slowed(self.workers) else self._workers:
+        for member in () if is_throttled(self.workers) else self._workers:
             if member.process is not None:
                 with suppress(PsError):
-                    submit(member.name, member.handle, "nudge")
+                    submit_call(member.name, member.handle, "nudge")
 
     def wait_for_change(self, timeout_s: float) -> bool:
         return self._watch.wait_for_change(timeout_s)
@@ -278,18 +282,20 @@ class RayFleet:
     def _reserve(
         self, what: str, rooms: list[PlacementRequest], deadline_s: float, requested: WaitReporter
     ) -> None:
-        awaited = check_capacity(self._job, what, rooms, self._held_beside()) if rooms else ""
+        awaited = (
+            check_capacity(self._job, what, rooms, self._ungrouped_resources()) if rooms else ""
+        )
 
         def on_wait(missing: Sequence[PlacementRequest]) -> None:
-            now = f"{free_text()}; {awaited}" if awaited else free_text()
-            requested.waits_for(f"resources for {wanted_text(missing)}", now)
+            now = f"{describe_free()}; {awaited}" if awaited else describe_free()
+            requested.report_waiting(f"resources for {describe_requests(missing)}", now)
 
         try:
             self._spreader.reserve(rooms, deadline_s, lambda _: None, self._clock, on_wait=on_wait)
         except ClusterTooSmallError as error:
             raise JobBusyError(f"cannot add {what}: {error}") from error
 
-    def _wait_ready(
+    def _wait_until_ready(
         self, members: Sequence[WatchedActor], deadline_s: float, requested: WaitReporter
     ) -> None:
         until_s, most_rows = self._clock.monotonic_s() + deadline_s, 0
@@ -306,37 +312,37 @@ class RayFleet:
             is_hopeless = self._watch.is_closed or any(member.is_broken for member in missing)
             if is_hopeless or self._clock.monotonic_s() >= until_s:
                 raise JobBusyError(
-                    f"{_reported(missing)}; nothing was changed. Check the cluster and try again"
+                    f"{_describe_missing(missing)}; nothing was changed. Check the cluster and try again"
                 )
-            requested.waits_for(f"{', '.join(member.name for member in missing)} to start")
+            requested.report_waiting(f"{', '.join(member.name for member in missing)} to start")
             threading.Event().wait(_ROUND_S)
 
-    def _end_surplus(self) -> None:
-        with self._scaling:
-            end_surplus(self._job, self.workers, self.replicas, self._clock)
+    def _remove_surplus(self) -> None:
+        with self._scale_lock:
+            remove_surplus_actors(self._job, self.workers, self.replicas, self._clock)
 
-    def _rooms_to(self, shards: int) -> list[PlacementRequest]:
-        there = set(groups_held(self._job))
+    def _new_shard_placements(self, shards: int) -> list[PlacementRequest]:
+        there = set(job_groups(self._job))
         rooms = [
             shard_placement(self._job, self._plan, shard)
             for shard in range(len(self._instances), shards)
         ]
         return [room for room in rooms if room.name not in there]
 
-    def _held_beside(self) -> list[tuple[str, ResourcesSection]]:
+    def _ungrouped_resources(self) -> list[tuple[str, ResourcesSection]]:
         held = []
         if self._factory.events is not None:
             with suppress(MachineGoneError):
                 held.append((self._factory.events.node_id(), self._plan.resources.events))
         return held
 
-    def _events_member(self) -> list[WatchedActor]:
+    def _watched_events_actors(self) -> list[WatchedActor]:
         place = self._factory.events
         if place is None:
             return []
         reported = False
 
-        def make() -> ActorHandle:
+        def make_actor() -> ActorHandle:
             nonlocal reported
             try:
                 handle = self._factory.make_events(place)
@@ -348,16 +354,16 @@ class RayFleet:
             reported = False
             return handle
 
-        return [WatchedActor("events", member_name(self._job, "events"), make)]
+        return [WatchedActor("events", member_name(self._job, "events"), make_actor)]
 
     def _add_shards(self, shards: int) -> None:
         for shard in range(len(self._instances), shards):
             room = shard_group_name(self._job, shard)
             instances = tuple(
                 ActorInstance(
-                    self._member(
+                    self._watched_actor(
                         instance_name(shard, instance),
-                        self._factory.shard,
+                        self._factory.shard_actor_spec,
                         instance_name(shard, instance),
                         self._plan.resources.shard,
                         room,
@@ -371,17 +377,17 @@ class RayFleet:
             self._watch.add([instance.member for instance in instances])
 
     def _new_workers(self, numbers: range) -> list[WatchedActor]:
-        job, make, needs = self._job, self._factory.worker, self._plan.resources.worker
+        job, make, needs = self._job, self._factory.worker_spec, self._plan.resources.worker
         return [
-            self._member(f"worker-{n}", make, n, needs, member_name(job, f"worker-{n}"), 0)
+            self._watched_actor(f"worker-{n}", make, n, needs, member_name(job, f"worker-{n}"), 0)
             for n in numbers
         ]
 
     def _new_replicas(self, numbers: range) -> list[WatchedActor]:
         rooms = replica_groups(self._job)
-        return [self._replica(number, rooms) for number in numbers]
+        return [self._watched_replica(number, rooms) for number in numbers]
 
-    def _replica(self, number: int, rooms: Mapping[str, range]) -> WatchedActor:
+    def _watched_replica(self, number: int, rooms: Mapping[str, range]) -> WatchedActor:
         job, run = self._job, self._factory.run
         places = (
             (room, numbers.index(number)) for room, numbers in rooms.items() if number in numbers
@@ -389,9 +395,11 @@ class RayFleet:
         room, bundle = next(places, (replica_group_name(job, 0), number))
         needs = ResourcesSection(num_cpus=0) if run else self._plan.resources.replica
         name, actor = f"replica-{number}", replica_name(job, number, run)
-        return self._member(name, self._factory.replica, number, needs, room, bundle, actor)
+        return self._watched_actor(
+            name, self._factory.replica_spec, number, needs, room, bundle, actor
+        )
 
-    def _member(
+    def _watched_actor(
         self,
         name: str,
         crew: Callable[[Any], tuple[type, tuple[Any, ...]]],
@@ -403,17 +411,17 @@ class RayFleet:
     ) -> WatchedActor:
         called = actor or member_name(self._job, name)
         return WatchedActor(
-            name, called, lambda: make_member(called, *crew(who), needs, room, bundle)
+            name, called, lambda: make_member_actor(called, *crew(who), needs, room, bundle)
         )
 
 
-def _shards_held(job: str) -> int:
+def _reserved_shard_count(job: str) -> int:
     pattern = re.compile(re.escape(job) + r"\.shard-(\d+)")
-    found = (pattern.fullmatch(name) for name in groups_held(job))
+    found = (pattern.fullmatch(name) for name in job_groups(job))
     return max((int(match[1]) + 1 for match in found if match), default=0)
 
 
-def _reported(missing: Sequence[WatchedActor]) -> str:
+def _describe_missing(missing: Sequence[WatchedActor]) -> str:
     return "; ".join(
         f"{member.name} did not start" + (f" ({member.fault})" if member.fault else "")
         for member in missing

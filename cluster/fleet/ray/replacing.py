@@ -13,17 +13,22 @@ from trilith.base.errors import PsError, ShardUnavailableError
 from trilith.cluster.coordinator.recovery import check_plan
 from trilith.cluster.errors import NotReplacedError
 from trilith.cluster.fleet.ray.actors import find_actor, find_coordinator
-from trilith.cluster.fleet.ray.calls import call, result_of
-from trilith.cluster.fleet.ray.capacity import free_once_ended, lacking, may_grow, wanted_text
-from trilith.cluster.fleet.ray.names import coordinator_name, events_name, replacing_name
-from trilith.cluster.fleet.ray.old_replicas import find_replicas, leave_behind
+from trilith.cluster.fleet.ray.calls import call_actor, wait_for_result
+from trilith.cluster.fleet.ray.capacity import (
+    can_autoscale,
+    describe_requests,
+    free_resources_after_stop,
+    unplaceable,
+)
+from trilith.cluster.fleet.ray.names import coordinator_name, events_name, replacement_lock_name
+from trilith.cluster.fleet.ray.old_replicas import detach_replicas, find_replicas
 from trilith.cluster.fleet.ray.placement import (
+    format_resources,
     has_group,
-    is_as_wanted,
     job_placements,
+    matches_existing_group,
     replica_groups,
     replica_placements,
-    resources_text,
 )
 
 if TYPE_CHECKING:
@@ -55,7 +60,7 @@ def replacement_lock(job: str) -> Iterator[None]:
     The lock is a named placement group, which Ray removes if this process dies.
     """
     try:
-        group = placement_group([{"memory": 1}], name=replacing_name(job))
+        group = placement_group([{"memory": 1}], name=replacement_lock_name(job))
     except ray.exceptions.RayError as error:
         if not is_being_replaced(job):
             raise
@@ -70,10 +75,10 @@ def replacement_lock(job: str) -> Iterator[None]:
 
 def is_being_replaced(job: str) -> bool:
     """Return whether a command holds the lock for replacing the job."""
-    return has_group(replacing_name(job))
+    return has_group(replacement_lock_name(job))
 
 
-def check(
+def check_replaceable(
     job: JobText,
     plan: JobConfig,
     wanted: ResumeSpec,
@@ -87,19 +92,19 @@ def check(
     call_s = max(_CALL_TIMEOUT_S, plan.cluster.hang_timeout_s)
     _check_coordinator(job.name, call_s)
     old = [replica for replica in find_replicas(job.name) if replica.may_be_serving]
-    why = _obstacle(plan, old) if old else None
+    why = _takeover_blocker(plan, old) if old else None
     if why is not None:
         raise NotReplacedError(job.name, why)
     # Run the check where the source is read, because this machine may not have it.
     node_id = ray.get_runtime_context().get_node_id() if events is None else events.node_id()
     there = NodeAffinitySchedulingStrategy(node_id, soft=events is None)
-    task = ray.remote(num_cpus=0, max_retries=0)(_try_out).options(scheduling_strategy=there)
+    task = ray.remote(num_cpus=0, max_retries=0)(_check_store).options(scheduling_strategy=there)
     try_s = max(_TRY_S, plan.cluster.start_timeout_s)
-    result_of(
+    wait_for_result(
         "the cluster", "the check of the source and the store", task.remote(job, wanted), try_s
     )
-    _check_room(plan, events, replica_groups(plan.name) if old else {}, notify)
-    if old and not is_as_wanted(replica_placements(plan.name, plan.cluster, {})[0]):
+    _check_free_capacity(plan, events, replica_groups(plan.name) if old else {}, notify)
+    if old and not matches_existing_group(replica_placements(plan.name, plan.cluster, {})[0]):
         notify(
             "the new replicas reuse the old replicas' resources, so changes to "
             "cluster.resources.replica and cluster.replicas_apart apply only after a stop and start"
@@ -114,7 +119,7 @@ def hand_over(job: str, notify: Callable[[str], None]) -> list[FoundReplica]:
     handle = find_coordinator(job)
     if handle is not None:
         try:
-            ended = call("the coordinator", handle, "hand_over", _HAND_OVER_S)
+            ended = call_actor("the coordinator", handle, "hand_over", _HAND_OVER_S)
         except PsError as error:
             ended = {"unsaved": str(error)}
         if ended is None:
@@ -127,7 +132,7 @@ def hand_over(job: str, notify: Callable[[str], None]) -> list[FoundReplica]:
         elif ended:
             notify(f"the old run has ended after {ended['examples']:,} examples, all saved")
     old = [replica for replica in find_replicas(job) if replica.may_be_serving]
-    leave_behind(old)
+    detach_replicas(old)
     return old
 
 
@@ -141,14 +146,14 @@ def _check_coordinator(job: str, call_s: float) -> None:
             f"the running job uses an older release that cannot hand over to a new run; {_WITH_A_GAP}",
         )
     try:
-        phase = call("the coordinator", handle, "phase", call_s)
+        phase = call_actor("the coordinator", handle, "phase", call_s)
     except ShardUnavailableError as error:
         raise NotReplacedError(job, f"{error}; try again, or {_WITH_A_GAP}") from error
     if phase in _NOT_NOW:
         raise NotReplacedError(job, _NOT_NOW[phase])
 
 
-def _obstacle(plan: JobConfig, old: Sequence[FoundReplica]) -> str | None:
+def _takeover_blocker(plan: JobConfig, old: Sequence[FoundReplica]) -> str | None:
     """Return why the new run's replicas cannot take over from the old ones, or None if they can."""
     replicas = plan.cluster.replicas or 0
     if not replicas:
@@ -167,32 +172,32 @@ def _obstacle(plan: JobConfig, old: Sequence[FoundReplica]) -> str | None:
     return None
 
 
-def _try_out(job: JobText, wanted: ResumeSpec) -> None:
+def _check_store(job: JobText, wanted: ResumeSpec) -> None:
     check_plan(job.plan(), wanted)
 
 
-def _check_room(
+def _check_free_capacity(
     plan: JobConfig,
     events: EventsPlace | None,
     kept: Mapping[str, range],
     notify: Callable[[str], None],
 ) -> None:
     job, resources = plan.name, plan.cluster.resources
-    held = _held_beside(job, max(_CALL_TIMEOUT_S, plan.cluster.hang_timeout_s))
-    free = free_once_ended(job, held, but=kept)
+    held = _ungrouped_resources(job, max(_CALL_TIMEOUT_S, plan.cluster.hang_timeout_s))
+    free = free_resources_after_stop(job, held, but=kept)
     beside: list[tuple[str | None, str, ResourcesSection]] = []
     if events is not None:
         beside.append((events.node_id(), "the events service", resources.events))
     beside.append((None, "the coordinator", resources.coordinator))
-    missing = lacking(job_placements(job, plan.cluster, kept), beside, free)
+    missing = unplaceable(job_placements(job, plan.cluster, kept), beside, free)
     if not missing:
         return
-    has = "; ".join(resources_text(resources) for resources in free.values())
+    has = "; ".join(format_resources(resources) for resources in free.values())
     why = (
-        f"even after the old run stops, there are no resources for {wanted_text(missing)} (free per "
+        f"even after the old run stops, there are no resources for {describe_requests(missing)} (free per "
         f"machine: {has})"
     )
-    if not may_grow():
+    if not can_autoscale():
         raise NotReplacedError(
             job,
             f"{why}; add machines, or lower cluster.resources or the numbers of shards, standbys, workers and replicas",
@@ -200,7 +205,11 @@ def _check_room(
     notify(f"{why}; training pauses until the cluster's autoscaler has added machines")
 
 
-def _held_beside(job: str, call_s: float) -> list[Any]:
+def _ungrouped_resources(job: str, call_s: float) -> list[Any]:
     """Return the node and resources of each of the job's actors that runs outside a placement group."""
     found = [(name, find_actor(name)) for name in (coordinator_name(job), events_name(job))]
-    return [call(name, handle, "held", call_s) for name, handle in found if hasattr(handle, "held")]
+    return [
+        call_actor(name, handle, "held", call_s)
+        for name, handle in found
+        if hasattr(handle, "held")
+    ]

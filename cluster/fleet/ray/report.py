@@ -53,7 +53,7 @@ class JobResult:
     is_handed_over: bool = False
 
 
-def stages_of(workers: Iterable[WorkerHeartbeat]) -> dict[str, float]:
+def total_stage_seconds(workers: Iterable[WorkerHeartbeat]) -> dict[str, float]:
     """Return the seconds spent in each stage of the training loop, summed over all workers."""
     spent_s: dict[str, float] = {}
     for worker in workers:

@@ -8,14 +8,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from trilith.base.local_path import local_path
+from trilith.base.local_path import resolve_local_path
 from trilith.job import parse_job
-from trilith.job.opening.access import token_variables
-from trilith.job.opening.base import base_source
+from trilith.job.opening.access import token_env_variables
+from trilith.job.opening.base import read_base_model_source
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.plan import JobConfig, with_options
-from trilith.job.planner import configure, resolve
-from trilith.job.schema.document import ErrorLocations, variables_of
+from trilith.job.plan import JobConfig, with_cli_overrides
+from trilith.job.planner import configure, resolve_plan
+from trilith.job.schema.document import ErrorLocations, referenced_variables
 from trilith.ps.store.serving_record import ModelSource  # noqa: TC001  # pickled by its name
 
 if TYPE_CHECKING:
@@ -64,10 +64,10 @@ class JobText:
 
         job = load_job(job_file)
         text = job_file.read_text(encoding="utf-8")
-        base = base_source(job, ErrorLocations(job.document))
-        variables = [*variables_of(text), *token_variables(job.settings)]
-        variables += () if base is None else variables_of(base.text)
-        store, init_from = _from_here(store), _from_here(init_from)
+        base = read_base_model_source(job, ErrorLocations(job.document))
+        variables = [*referenced_variables(text), *token_env_variables(job.settings)]
+        variables += () if base is None else referenced_variables(base.text)
+        store, init_from = _absolute_url(store), _absolute_url(init_from)
         shipped = cls(
             name=job.name,
             text=text,
@@ -91,7 +91,7 @@ class JobText:
 
     def plan(self, events_at: str | None = None) -> Plan:
         """Resolve the job and open its source."""
-        return self._resolved(partial(resolve, events_at=events_at, only_trains=True))
+        return self._resolved(partial(resolve_plan, events_at=events_at, only_trains=True))
 
     def _resolved(self, resolver: Callable[..., AnySpec]) -> AnySpec:
         job = parse_job(
@@ -111,7 +111,9 @@ class JobText:
             follow=self.serve,
             base=self.base,
         )
-        return with_options(config, max_examples=self.max_examples, keep_going=self.keep_going)
+        return with_cli_overrides(
+            config, max_examples=self.max_examples, keep_going=self.keep_going
+        )
 
     def difference(self, other: JobText) -> str | None:
         """Describe how this job differs from another of the same name, or return None if they are equal."""
@@ -122,8 +124,8 @@ class JobText:
         return None
 
 
-def _from_here(url: str | None) -> str | None:
+def _absolute_url(url: str | None) -> str | None:
     """Make a local path absolute, so that it means the same on every machine. URLs are unchanged."""
     if not url or "://" in url:
         return url
-    return os.path.normpath(local_path(url, Path.cwd()))
+    return os.path.normpath(resolve_local_path(url, Path.cwd()))

@@ -12,14 +12,18 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.cluster.fleet.ray.capacity import demand, free_without, times_fitting
+from trilith.cluster.fleet.ray.capacity import (
+    count_fitting,
+    free_resources_without,
+    placement_difficulty,
+)
 from trilith.cluster.fleet.ray.internals import free_by_node
-from trilith.cluster.fleet.ray.names import first_replica_in
+from trilith.cluster.fleet.ray.names import parse_first_replica
 from trilith.cluster.fleet.ray.placement import (
     bundle_nodes,
-    groups_held,
-    release,
-    reserve,
+    job_groups,
+    release_groups,
+    reserve_groups,
     wait_released,
 )
 
@@ -43,13 +47,13 @@ class Placed(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """Placement groups in the order in which to request them, and the expected result of crowded()."""
+    """Placement groups in the order in which to request them, and the expected result of count_colocated()."""
 
     crowded: int
     rooms: Sequence[PlacementRequest]
 
 
-def crowded(processes: Sequence[Placed]) -> int:
+def count_colocated(processes: Sequence[Placed]) -> int:
     """Return how many processes have an earlier copy on their machine."""
     return len(processes) - len(set(processes))
 
@@ -61,10 +65,10 @@ class Spreader:
         self._job = job
         self._parts = parts
 
-    def placed(self, but: Collection[str] = ()) -> list[Placed]:
+    def placed_processes(self, but: Collection[str] = ()) -> list[Placed]:
         """Return the processes whose resources are reserved, except those of the groups named in `but`."""
         return [
-            self._process(group, bundle, node)
+            self._placed_process(group, bundle, node)
             for group, bundle, node in bundle_nodes(self._job)
             if group not in but
         ]
@@ -77,13 +81,15 @@ class Spreader:
     ) -> Layout | None:
         """Return the layout that best separates the copies, or None if the groups do not fit."""
         # Copies choose one after another, so that each machine gets as many replicas.
-        by_copy = sorted(rooms, key=lambda room: self._process(room.name, 0, ""))
-        by_demand = sorted(by_copy, key=demand, reverse=True)
+        by_copy = sorted(rooms, key=lambda room: self._placed_process(room.name, 0, ""))
+        by_demand = sorted(by_copy, key=placement_difficulty, reverse=True)
         # Replicas that choose first are surely apart, but may leave no machine for a large process.
         replicas_first = sorted(
-            by_demand, key=lambda room: first_replica_in(self._job, room.name) is None
+            by_demand, key=lambda room: parse_first_replica(self._job, room.name) is None
         )
-        found = (self._simulate(order, free, placed) for order in (replicas_first, by_demand))
+        found = (
+            self._simulate_placement(order, free, placed) for order in (replicas_first, by_demand)
+        )
         return min(filter(None, found), key=attrgetter("crowded"), default=None)
 
     def reserve(
@@ -97,52 +103,56 @@ class Spreader:
         on_wait: Callable[[Sequence[PlacementRequest]], None] = lambda _: None,
         machines_before: float = math.inf,
     ) -> None:
-        """Reserve groups like placement.reserve(), and start over if new machines allow a better layout.
+        """Reserve groups like placement.reserve_groups(), and start over if new machines allow a better layout.
 
         machines_before: The number of machines when the command began. If there are more, others may follow.
         """
-        held = groups_held(self._job)
+        held = job_groups(self._job)
         rooms = [room for room in rooms if room.name not in held]
         names = {room.name for room in rooms}
         machines, quiet_s = set(free_by_node()), clock.monotonic_s()
         until_s = quiet_s + timeout_s
         quiet_s += _JOIN_S if len(machines) > machines_before else 0.0
 
-        def plan() -> Layout | None:
-            return self.layout(rooms, free_without(names), self.placed(but=names))
+        def plan_layout() -> Layout | None:
+            return self.layout(
+                rooms, free_resources_without(names), self.placed_processes(but=names)
+            )
 
-        layout = plan()
+        layout = plan_layout()
         may_improve = layout is None
 
-        def review(missing: Sequence[PlacementRequest]) -> None:
+        def reconsider_layout(missing: Sequence[PlacementRequest]) -> None:
             nonlocal machines, quiet_s, layout, may_improve
             if missing:
                 on_wait(missing)
             if (now := set(free_by_node())) - machines:
                 machines, quiet_s, may_improve = now, clock.monotonic_s() + _JOIN_S, True
-            better = plan() if may_improve and clock.monotonic_s() < until_s else None
-            if better and (missing or better.crowded < crowded(self.placed())):
+            better = plan_layout() if may_improve and clock.monotonic_s() < until_s else None
+            if better and (missing or better.crowded < count_colocated(self.placed_processes())):
                 layout, may_improve = better, False
                 raise _BetterLayoutError
 
         while rooms:
             try:
                 wanted = layout.rooms if layout else rooms
-                reserve(wanted, timeout_s, notify, clock, num_cpus=num_cpus, on_wait=review)
-                while crowded(self.placed()):
-                    review(())
+                reserve_groups(
+                    wanted, timeout_s, notify, clock, num_cpus=num_cpus, on_wait=reconsider_layout
+                )
+                while count_colocated(self.placed_processes()):
+                    reconsider_layout(())
                     if clock.monotonic_s() >= min(quiet_s, until_s):
                         break
                     threading.Event().wait(_POLL_S)
                 break
             except BaseException as error:
-                release(self._job, [*names])
+                release_groups(self._job, [*names])
                 if not isinstance(error, _BetterLayoutError):
                     raise
                 wait_released([*names], clock)
                 timeout_s = max(round(until_s - clock.monotonic_s()), _JOIN_S)
 
-    def _simulate(
+    def _simulate_placement(
         self,
         rooms: Sequence[PlacementRequest],
         free: Mapping[str, Mapping[str, float]],
@@ -156,12 +166,12 @@ class Spreader:
         for room in rooms:
             allowed = set(left)
             for number, bundle in enumerate(room.bundles):
-                process = self._process(room.name, number, "")
+                process = self._placed_process(room.name, number, "")
                 is_replica = process.role == "replica"
                 ranked = [
                     (copies[process._replace(node=node)], is_replica * replicas[node], -times, node)
                     for node in allowed
-                    if (times := times_fitting(left[node], bundle)) > 0
+                    if (times := count_fitting(left[node], bundle)) > 0
                 ]
                 if not ranked:
                     return None
@@ -175,10 +185,10 @@ class Spreader:
             chosen.append(replace(room, preferred_node=node) if is_steered else room)
         # Ray spreads the other groups itself, over the capacity that remains.
         chosen.sort(key=lambda room: room.preferred_node is None)
-        return Layout(crowded([*copies.elements()]), chosen)
+        return Layout(count_colocated([*copies.elements()]), chosen)
 
-    def _process(self, group: str, bundle: int, node: str) -> Placed:
-        if (first := first_replica_in(self._job, group)) is not None:
+    def _placed_process(self, group: str, bundle: int, node: str) -> Placed:
+        if (first := parse_first_replica(self._job, group)) is not None:
             return Placed(node, "replica", str((first + bundle) % self._parts))
         role, _, number = group.removeprefix(f"{self._job}.").partition("-")
         return Placed(node, role, number)

@@ -18,9 +18,9 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from trilith.base.allocator import trim_heap
 from trilith.base.errors import CodeMismatchError, StoreUnavailableError
 from trilith.base.fingerprint import code_fingerprint
-from trilith.base.priority import run_behind_training
+from trilith.base.priority import run_below_training
 from trilith.base.stopwatch import Stopwatch
-from trilith.cluster.fleet.ray.calls import error_line, raised
+from trilith.cluster.fleet.ray.calls import ray_error_reason, unwrap_task_error
 from trilith.cluster.fleet.ray.names import shard_group_name
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.opening import open_location
@@ -116,7 +116,7 @@ class RayTasks:
                     raise StoreUnavailableError(f"{tasks[0].action} was cancelled: the job ended")
                 ray.wait(running, timeout=_POLL_S)
                 ready = set(ray.wait(running, num_returns=len(running), timeout=0)[0])
-                now_s = attention.look()
+                now_s = attention.elapsed_s()
                 for place, attempt in enumerate(attempts):
                     try:
                         self._poll(attempt, now_s, has_news=attempt.heartbeats in ready)
@@ -138,7 +138,7 @@ class RayTasks:
             with suppress(ValueError):
                 group = get_placement_group(shard_group_name(self._job, task.shard))
                 strategy = PlacementGroupSchedulingStrategy(group)
-        remote = _remote().options(name=f"{self._job}: {task}", scheduling_strategy=strategy)
+        remote = _remote_task().options(name=f"{self._job}: {task}", scheduling_strategy=strategy)
         return _Attempt(task, number, remote.remote(expected, task), now_s)
 
     def _poll(self, attempt: _Attempt[R], now_s: float, *, has_news: bool) -> None:
@@ -152,12 +152,12 @@ class RayTasks:
         try:
             attempt.last = ray.get(next(attempt.heartbeats), timeout=self._timeout_s)
         except RayTaskError as error:
-            cause = raised(error)
+            cause = unwrap_task_error(error)
             if isinstance(cause, StoreUnavailableError | CodeMismatchError | ImportError):
-                raise _LostError(error_line(error)) from error
+                raise _LostError(ray_error_reason(error)) from error
             raise cause from error
         except (RayError, StopIteration) as error:
-            raise _LostError(error_line(error)) from error
+            raise _LostError(ray_error_reason(error)) from error
         attempt.heard_s = now_s
 
     def _retry(self, lost: _Attempt[R], why: str, expected: _Expected, now_s: float) -> _Attempt[R]:
@@ -179,28 +179,30 @@ def _cancel(attempt: _Attempt[R]) -> None:
 
 
 @cache
-def _remote() -> Any:
+def _remote_task() -> Any:
     """Return the Ray task. It requests no CPU, because the job's placement groups may hold them all."""
-    return ray.remote(num_cpus=0, max_retries=0)(_run)
+    return ray.remote(num_cpus=0, max_retries=0)(_run_with_heartbeats)
 
 
-def _run(expected: _Expected, task: StoreTask[R]) -> Iterator[_Heartbeat]:
+def _run_with_heartbeats(expected: _Expected, task: StoreTask[R]) -> Iterator[_Heartbeat]:
     """Run a task in a low-priority thread of this Ray worker, and yield heartbeats until it ends."""
     written_bytes = 0
 
-    def record(n_bytes: int) -> None:
+    def record_progress(n_bytes: int) -> None:
         nonlocal written_bytes
         written_bytes = n_bytes
 
-    with ThreadPoolExecutor(1, "store-task", run_behind_training) as thread:
-        future = thread.submit(lambda: task.run(_open(expected, task), record))
+    with ThreadPoolExecutor(1, "store-task", run_below_training) as thread:
+        future = thread.submit(
+            lambda: task.run(_open_verified_store(expected, task), record_progress)
+        )
         while not wait([future], _HEARTBEAT_S).done:
             yield _Heartbeat(written_bytes)
     trim_heap()  # Ray may keep this process for the next task
     yield _Heartbeat(written_bytes, is_last=True, result=future.result())
 
 
-def _open(expected: _Expected, task: StoreTask[R]) -> Location:
+def _open_verified_store(expected: _Expected, task: StoreTask[R]) -> Location:
     """Open the store, after checking that this machine runs the job's code and sees the same store."""
     node = socket.gethostname()
     if code_fingerprint() != expected.fingerprint:

@@ -17,10 +17,10 @@ from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError, Ra
 
 from trilith.base.errors import ArgumentError
 from trilith.base.stopwatch import Stopwatch
-from trilith.cluster.fleet.ray.actors import end_hung
-from trilith.cluster.fleet.ray.calls import error_line
+from trilith.cluster.fleet.ray.actors import kill_hung_actor
+from trilith.cluster.fleet.ray.calls import ray_error_reason
 from trilith.cluster.fleet.ray.exits import exit_causes
-from trilith.cluster.fleet.ray.internals import begun_actors, is_current_process, process_of
+from trilith.cluster.fleet.ray.internals import actor_process, is_current_process, live_actors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -71,14 +71,14 @@ class HangTimeout:
     times: int = 0
     last_s: float = float("-inf")
 
-    def seconds(self, least_s: float, now_s: float, silent: int = 1) -> float:
+    def timeout_s(self, least_s: float, now_s: float, silent: int = 1) -> float:
         """Return the timeout in seconds. `silent` is the number of processes that are currently unresponsive."""
         if now_s - self.last_s > _CALM_S:
             self.times = 0
         doubled = min(self.times, _MOST_DOUBLED)
         return min(least_s * 2.0**doubled * max(silent, 1), max(2 * least_s, _LONGEST_S))
 
-    def spend(self, now_s: float) -> None:
+    def record_restart(self, now_s: float) -> None:
         """Record that the process is being restarted."""
         self.times, self.last_s = self.times + 1, now_s
 
@@ -121,18 +121,18 @@ class ActorWatcher:
         self, clock: Clock, notify: Callable[[str], None], hang_s: float, start_s: float = 0.0
     ) -> None:
         """Create the watcher. `hang_s` is cluster.hang_timeout, and `start_s` is cluster.start_timeout."""
-        self._hang_s, self._start_s = hang_s, start_s
+        self._hang_timeout_s, self._start_timeout_s = hang_s, start_s
         # The processes whose cause of exit is not known yet, with the time of each exit.
         self._exited: dict[ActorProcess, tuple[WatchedActor, float]] = {}
         self._clock = clock
         self._notify = notify
         self._changed = threading.Condition()
-        self._changes = self._seen = 0
-        self._silent = 0
+        self._changes = self._seen_changes = 0
+        self._silent_count = 0
         self._members: list[WatchedActor] = []
-        self.is_closed = self._ending = False
-        self._attention = Stopwatch(clock, _PULSE_S)
-        self._polled_s = self._requested_ray_s = self._explained_s = 0.0
+        self.is_closed = self._is_ending = False
+        self._stopwatch = Stopwatch(clock, _PULSE_S)
+        self._polled_s = self._ray_queried_s = self._explained_s = 0.0
         self._thread = threading.Thread(target=self._run, name="watch", daemon=True)
 
     @property
@@ -143,10 +143,10 @@ class ActorWatcher:
     def start(self) -> None:
         self._thread.start()
 
-    def let_go(self) -> None:
+    def stop_restarting(self) -> None:
         """Stop restarting actors that exit. Ray may still restart them."""
         with self._changed:
-            self._ending = True
+            self._is_ending = True
 
     def close(self) -> None:
         """Stop supervising. The actors keep running."""
@@ -168,17 +168,17 @@ class ActorWatcher:
             for member in members:
                 member.process = None  # its exit is then not reported
 
-    def miss(self, members: Sequence[WatchedActor]) -> None:
+    def mark_failed_if_down(self, members: Sequence[WatchedActor]) -> None:
         """Mark each of these actors that is not running as failed, rather than as still starting."""
         with self._changed:
             for member in members:
                 if member.process is None and member.missed_s is None:
                     member.missed_s = self._polled_s
 
-    def fault_of(self, member: WatchedActor) -> str | None:
+    def actor_fault(self, member: WatchedActor) -> str | None:
         """Return why an actor that was up is now down or slow to respond, or None."""
         if member.missed_s is not None:
-            return _why_missed(member, self._polled_s - member.missed_s)
+            return _absence_reason(member, self._polled_s - member.missed_s)
         late_s = self._polled_s - member.requested_s
         if member.process is None or member.hello_call is None or late_s < _LATE_S:
             return None
@@ -187,8 +187,10 @@ class ActorWatcher:
     def wait_for_change(self, timeout_s: float) -> bool:
         """Wait until a process has started or exited since the last call, or return False. For one thread only."""
         with self._changed:
-            self._changed.wait_for(lambda: self._changes != self._seen or self.is_closed, timeout_s)
-            changed, self._seen = self._changes != self._seen, self._changes
+            self._changed.wait_for(
+                lambda: self._changes != self._seen_changes or self.is_closed, timeout_s
+            )
+            changed, self._seen_changes = self._changes != self._seen_changes, self._changes
             return changed
 
     def wait_up(self, members: Sequence[WatchedActor], timeout_s: float) -> list[WatchedActor]:
@@ -213,43 +215,43 @@ class ActorWatcher:
             with self._changed:
                 members = list(self._members)
             try:
-                self._round(members)
+                self._supervise_once(members)
             except Exception:
                 # Ray is in a transient state or shutting down, so retry in the next round.
                 logger.exception("checking the job's actors failed; retrying")
-                self._pause()
+                self._wait_for_next_round()
 
-    def _round(self, members: Sequence[WatchedActor]) -> None:
+    def _supervise_once(self, members: Sequence[WatchedActor]) -> None:
         now_s = self._clock.monotonic_s()
-        polled_s = self._polled_s = self._attention.look()
+        polled_s = self._polled_s = self._stopwatch.elapsed_s()
         self._explain_exits(polled_s)
-        self._find_begun(members, polled_s)
-        self._silent = sum(
+        self._find_starting_actors(members, polled_s)
+        self._silent_count = sum(
             member.process is not None
             and member.hello_call is not None
             and polled_s - member.requested_s >= _LATE_S
             for member in members
         )
         pulse_s = max(_PULSE_S, len(members) / _PULSES_PER_S)
-        begin_s = max(_BEGIN_S, self._start_s)
+        begin_s = max(_BEGIN_S, self._start_timeout_s)
         pending: dict[ObjectRef, WatchedActor] = {}
         news: list[ObjectRef] = []
         for member in members:
-            if member.stay_call is None and now_s >= member.due_s and not self._ending:
-                self._begin(member, polled_s)
+            if member.stay_call is None and now_s >= member.due_s and not self._is_ending:
+                self._start_actor(member, polled_s)
             elif member.process is not None:
                 self._ping(member, polled_s, pulse_s)
             elif member.begun_s is not None:
-                self._give_up_silent(member, member.begun_s, polled_s)
+                self._restart_if_silent(member, member.begun_s, polled_s)
             elif member.hello_call is not None and polled_s - member.requested_s >= begin_s:
-                self._begin_anew(member, polled_s, begin_s)
+                self._restart_unstarted(member, polled_s, begin_s)
             for ref in (member.stay_call, member.hello_call):
                 if ref is not None:
                     pending[ref] = member
                     if ref is member.stay_call or member.process is None:
                         news.append(ref)
         if not news:
-            self._pause()
+            self._wait_for_next_round()
             return
         # A round costs time for every actor, so a ping response does not end it. Responses are collected
         # after it.
@@ -260,13 +262,13 @@ class ActorWatcher:
         for ref in ready:
             # If an actor has died, its other call no longer counts.
             if ref in (pending[ref].stay_call, pending[ref].hello_call):
-                self._responded(pending[ref], ref)
+                self._handle_response(pending[ref], ref)
 
-    def _pause(self) -> None:
+    def _wait_for_next_round(self) -> None:
         with self._changed:
             self._changed.wait_for(lambda: self.is_closed, _ROUND_S)
 
-    def _begin(self, member: WatchedActor, polled_s: float) -> None:
+    def _start_actor(self, member: WatchedActor, polled_s: float) -> None:
         """Get or create the Ray actor, and start the calls that detect its exit (stay) and its start (hello).
 
         stay() is called before hello(), so that the same process receives both.
@@ -280,14 +282,14 @@ class ActorWatcher:
             raise
         except (RayError, ValueError) as error:
             member.is_broken = member.missed_s is not None
-            self._gone(member, error, _ANEW_S)
+            self._handle_exit(member, error, _ANEW_S)
 
-    def _begin_anew(self, member: WatchedActor, polled_s: float, begin_s: float) -> None:
+    def _restart_unstarted(self, member: WatchedActor, polled_s: float, begin_s: float) -> None:
         """Restart a process that has never responded, because it may have hung while starting."""
-        if self._ending or member.handle is None or not is_current_process():
+        if self._is_ending or member.handle is None or not is_current_process():
             return
         self._notify(f"{member.name} has not started after {begin_s:g} s; restarting it")
-        self._end_process(member)
+        self._kill_process(member)
         # The pending call may or may not reach the next process, so send a new one.
         member.hello_call, member.requested_s = member.handle.hello.remote(), polled_s
 
@@ -307,15 +309,15 @@ class ActorWatcher:
             member.cause = None if member.missed_s is None else cause
             self._notify(f"{member.name} exited: {cause}")
 
-    def _find_begun(self, members: Sequence[WatchedActor], polled_s: float) -> None:
+    def _find_starting_actors(self, members: Sequence[WatchedActor], polled_s: float) -> None:
         """Find actors that Ray lists as running but that have never responded to this watcher."""
         unheard = [
             member for member in members if member.process is None and member.hello_call is not None
         ]
-        if not unheard or polled_s - self._requested_ray_s < _PULSE_S:
+        if not unheard or polled_s - self._ray_queried_s < _PULSE_S:
             return
-        self._requested_ray_s = polled_s
-        begun = begun_actors()
+        self._ray_queried_s = polled_s
+        begun = live_actors()
         for member in unheard:
             is_late = member.actor in begun and polled_s - member.requested_s >= _PULSE_S
             member.begun_s = (member.begun_s or polled_s) if is_late else None
@@ -326,21 +328,21 @@ class ActorWatcher:
         if member.hello_call is None and silent_s >= every_s and member.handle is not None:
             member.hello_call, member.requested_s = member.handle.hello.remote(), polled_s
         elif member.hello_call is not None:
-            self._give_up_silent(member, member.requested_s, polled_s)
+            self._restart_if_silent(member, member.requested_s, polled_s)
 
-    def _give_up_silent(self, member: WatchedActor, since_s: float, polled_s: float) -> None:
+    def _restart_if_silent(self, member: WatchedActor, since_s: float, polled_s: float) -> None:
         """Restart a process if it has been silent for longer than its timeout."""
-        longest_s = member.timeout.seconds(self._hang_s, polled_s, self._silent)
-        if self._ending or polled_s - since_s < longest_s:
+        longest_s = member.timeout.timeout_s(self._hang_timeout_s, polled_s, self._silent_count)
+        if self._is_ending or polled_s - since_s < longest_s:
             return
         # This blocks while the head is unreachable. By then the actor may have responded, or this process may
         # turn out to be the one that was cut off.
         if not is_current_process() or _has_responded(member):
             return
-        member.timeout.spend(polled_s)
+        member.timeout.record_restart(polled_s)
         with self._changed:
             member.process, member.fault = None, f"no response for {longest_s:g} s"
-            self._report()
+            self._signal_change()
         member.missed_s, member.has_hung = polled_s, True
         member.hello_call = member.begun_s = None
         self._notify(
@@ -348,25 +350,25 @@ class ActorWatcher:
             "only slow, raise cluster.hang_timeout"
         )
         if member.handle is not None:
-            end_hung(member.handle, member.actor)
+            kill_hung_actor(member.handle, member.actor)
 
-    def _responded(self, member: WatchedActor, ref: ObjectRef) -> None:
+    def _handle_response(self, member: WatchedActor, ref: ObjectRef) -> None:
         try:
             response = ray.get(ref, timeout=0)
         except RayTaskError as error:
             # The process runs but the call failed, so restart it.
-            self._gone(member, error, _ANEW_S)
+            self._handle_exit(member, error, _ANEW_S)
             member.is_broken = member.missed_s is not None
-            self._end_process(member)
+            self._kill_process(member)
             return
         except RayError as error:
             for_good = isinstance(error, ActorDiedError | ActorUnschedulableError)
             member.is_broken = for_good
-            self._gone(member, error, _ANEW_S if for_good else _AGAIN_S)
+            self._handle_exit(member, error, _ANEW_S if for_good else _AGAIN_S)
             return
         if ref == member.stay_call:
-            self._gone(member, None, _ANEW_S)  # it stopped gracefully
-            self._end_process(member)
+            self._handle_exit(member, None, _ANEW_S)  # it stopped gracefully
+            self._kill_process(member)
             return
         member.hello_call = member.begun_s = None
         process: str = getattr(response, "identity", response).process
@@ -375,27 +377,27 @@ class ActorWatcher:
             member.greeting, member.fault, member.is_broken = response, None, False
             member.process = process
             if is_new:
-                self._report()
+                self._signal_change()
         if member.missed_s is not None:
             member.missed_s, member.has_hung, member.cause = None, False, None
             self._notify(f"{member.name} is up again")
         if is_new:
-            member.where = process_of(member.handle)
+            member.where = actor_process(member.handle)
 
-    def _end_process(self, member: WatchedActor) -> None:
-        if member.handle is not None and not self._ending:
+    def _kill_process(self, member: WatchedActor) -> None:
+        if member.handle is not None and not self._is_ending:
             ray.kill(member.handle, no_restart=False)
 
-    def _gone(self, member: WatchedActor, error: Exception | None, again_s: float) -> None:
+    def _handle_exit(self, member: WatchedActor, error: Exception | None, again_s: float) -> None:
         member.stay_call = member.hello_call = member.begun_s = None
         member.due_s = self._clock.monotonic_s() + again_s
         with self._changed:
-            fault = None if error is None else error_line(error)
+            fault = None if error is None else ray_error_reason(error)
             if member.process is None and fault == member.fault:
                 return
-            has_gone = member.process is not None and not self._ending
+            has_gone = member.process is not None and not self._is_ending
             member.process, member.fault = None, fault
-            self._report()
+            self._signal_change()
         if has_gone:
             member.missed_s = self._polled_s
             why = f" ({fault})" if isinstance(error, RayTaskError) else ""
@@ -403,7 +405,7 @@ class ActorWatcher:
             if member.where is not None and error is not None and not why:
                 self._exited[member.where] = member, self._polled_s
 
-    def _report(self) -> None:
+    def _signal_change(self) -> None:
         self._changes += 1
         self._changed.notify_all()
 
@@ -413,7 +415,7 @@ def _has_responded(member: WatchedActor) -> bool:
     return call is not None and bool(ray.wait([call], timeout=0, fetch_local=False)[0])
 
 
-def _why_missed(member: WatchedActor, away_s: float) -> str:
+def _absence_reason(member: WatchedActor, away_s: float) -> str:
     if member.is_broken and member.fault:
         return f"it cannot be restarted: {member.fault}"
     if member.begun_s is not None:

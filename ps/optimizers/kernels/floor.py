@@ -5,7 +5,7 @@ import math
 import numpy as np
 
 from trilith.base.arrays import F32
-from trilith.base.jit.decorators import brief_kernel, called_with
+from trilith.base.jit.decorators import gil_kernel, with_signature
 
 # The variable. ODDS is the likelihood ratio of the base rate to the model. CURVATURE is 0 unless the floor is engaged.
 COUNT, RATE, ODDS, SLOPE, CURVATURE = range(5)
@@ -18,9 +18,9 @@ _FIRST_SLOPE, _LEAST_SLOPE, _FIRST_CURVATURE, _MOST_CURVATURE = 0.25, 0.01, 16.0
 _ONE, _HORIZON, _LEAST, _MOST = np.array([1, 1e6, 1e-12, 1 - 1e-7], np.float32)
 
 
-@called_with(matrices="samples")
-@brief_kernel
-def run_floor(state: F32, samples: F32) -> None:
+@with_signature(matrices="samples")
+@gil_kernel
+def train_floor(state: F32, samples: F32) -> None:
     """Correct each prediction of `samples` (float32[4, n]) in place, and then train `state` on its label."""
     count, mean, odds = state[COUNT], state[RATE], state[ODDS]
     for i in range(samples.shape[1]):

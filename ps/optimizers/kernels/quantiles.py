@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.jit.decorators import called_with, inlined, kernel, out_of_line
+from trilith.base.jit.decorators import inlined, kernel, out_of_line, with_signature
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, Int
@@ -43,7 +43,7 @@ _SEEDS = 6
 BLOCK = 32
 
 
-@called_with(matrices="values out")
+@with_signature(matrices="values out")
 @kernel
 def write_samples(values: F32, rows: I64, columns: I64, out: F32) -> None:
     """Copy some rows and columns of `values` (float32[n, k]) to `out` (float32[1 + columns, rows]), transposed.
@@ -66,7 +66,7 @@ def write_samples(values: F32, rows: I64, columns: I64, out: F32) -> None:
 
 
 @inlined
-def _append(points: F64, n: Int, value: float, weight: float) -> Int:
+def _append_point(points: F64, n: Int, value: float, weight: float) -> Int:
     """Append a point, or add its weight to an equal last point. Return the number of points."""
     if n and points[2 * n - 2] == value:
         last = points[2 * n - 1]
@@ -78,36 +78,36 @@ def _append(points: F64, n: Int, value: float, weight: float) -> Int:
 
 
 @out_of_line
-def _merge(points: F64, n: Int, values: F32, stride: Int, weight: float, out: F64) -> Int:
+def _merge_points(points: F64, n: Int, values: F32, stride: Int, weight: float, out: F64) -> Int:
     """Merge n points and every stride-th of the sorted `values` into `out`. Return the number of points."""
     size: Int = 0
     at: Int = 0
     for i in range(n):
         while at < len(values) and values[at] < points[2 * i]:
-            size = _append(out, size, np.float64(values[at]), stride * weight)
+            size = _append_point(out, size, np.float64(values[at]), stride * weight)
             at += stride
-        size = _append(out, size, points[2 * i], points[2 * i + 1])
+        size = _append_point(out, size, points[2 * i], points[2 * i + 1])
     for i in range(at, len(values), stride):
-        size = _append(out, size, np.float64(values[i]), stride * weight)
+        size = _append_point(out, size, np.float64(values[i]), stride * weight)
     return size
 
 
 @inlined
-def _seed(quantiles: F32, shares: F64, count: float, points: F64) -> Int:
+def _points_from_quantiles(quantiles: F32, shares: F64, count: float, points: F64) -> Int:
     """Write points that have the given quantiles and total weight. Return their number."""
-    n = _append(points, 0, np.float64(quantiles[0]), shares[0] * count)
+    n = _append_point(points, 0, np.float64(quantiles[0]), shares[0] * count)
     high = np.float64(quantiles[0])
     for j in range(1, len(shares)):
         low, high = high, max(high, np.float64(quantiles[j]))
         weight = (shares[j] - shares[j - 1]) * count / _SEEDS
         for i in range(_SEEDS):
             value = low + (high - low) * (i + 0.5) / _SEEDS
-            n = _append(points, n, value, weight if low == high else -weight)
-    return _append(points, n, high, (1 - shares[-1]) * count)
+            n = _append_point(points, n, value, weight if low == high else -weight)
+    return _append_point(points, n, high, (1 - shares[-1]) * count)
 
 
 @inlined
-def _compress(points: F64, n: Int, total: float, coarseness: float) -> Int:
+def _compress_points(points: F64, n: Int, total: float, coarseness: float) -> Int:
     """Replace runs of light points with their means, in place. Return the number of points."""
     size, begin, before = 0, 0, 0.0
     while begin < n:
@@ -147,7 +147,7 @@ def _read_quantiles(points: F64, n: Int, total: float, shares: F64, out: F32) ->
 
 
 @inlined
-def _buffer(sketch: F32, values: F32) -> None:
+def _buffer_values(sketch: F32, values: F32) -> None:
     n = np.int64(sketch[_N_BUFFERED])
     for i in range(len(values)):
         at = _BUFFER_AT + n + i
@@ -159,7 +159,7 @@ def _buffer(sketch: F32, values: F32) -> None:
 
 
 @inlined
-def _store(points: F64, n: Int, total: float, scale: float, sketch: F32) -> None:
+def _store_points(points: F64, n: Int, total: float, scale: float, sketch: F32) -> None:
     size = 0
     for i in range(n):
         if abs(points[2 * i + 1]) > _NEGLIGIBLE * total:
@@ -169,7 +169,7 @@ def _store(points: F64, n: Int, total: float, scale: float, sketch: F32) -> None
     sketch[_N_POINTS], sketch[_N_BUFFERED] = size, 0
 
 
-@called_with(matrices="samples quantiles sketches scratch")
+@with_signature(matrices="samples quantiles sketches scratch")
 @kernel
 def merge_samples(
     samples: F32, quantiles: F32, sketches: F32, shares: F64, horizon: float, scratch: F64
@@ -194,15 +194,15 @@ def merge_samples(
         n: Int = np.int64(sketch[_N_POINTS])
         buffered = np.int64(sketch[_N_BUFFERED])
         if weight == 1 and buffered + m <= min(BUFFERED, _LAG * count):
-            _buffer(sketch, values)
+            _buffer_values(sketch, values)
             continue
         for i in range(2 * n):
             points[i] = sketch[_POINTS_AT + i]
         if not n and count > 0:
-            n = _seed(quantiles[c, 1:], shares, count, points)
+            n = _points_from_quantiles(quantiles[c, 1:], shares, count, points)
         merged, spare = points, other
         if buffered:
-            n = _merge(
+            n = _merge_points(
                 points, n, sketch[_BUFFER_AT : _BUFFER_AT + buffered], np.int64(1), 1.0, other
             )
             merged, spare = other, points
@@ -210,14 +210,14 @@ def merge_samples(
         if m >= 2 * _THINNED and count >= _MATURE * weight * m:
             stride = np.int64(min(m // _THINNED, _LONGEST_STRIDE))
             sketch[_PHASE] = phase + _GOLDEN
-        n = _merge(merged, n, values[np.int64(phase * stride) :], stride, weight, spare)
+        n = _merge_points(merged, n, values[np.int64(phase * stride) :], stride, weight, spare)
         total = 0.0
         for i in range(n):
             total += abs(spare[2 * i + 1])
         coarseness = _COARSENESS
         while n > POINTS:
-            n = _compress(spare, n, total, coarseness)
+            n = _compress_points(spare, n, total, coarseness)
             coarseness *= 1.25
         _read_quantiles(spare, n, total, shares, quantiles[c, 1:])
         quantiles[c, 0] = min(total, horizon)
-        _store(spare, n, total, min(horizon / total, 1.0), sketch)
+        _store_points(spare, n, total, min(horizon / total, 1.0), sketch)

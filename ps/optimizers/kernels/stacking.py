@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel
+from trilith.base.jit.decorators import gil_kernel, inlined, kernel, with_signature
 from trilith.ps.optimizers.kernels.quantiles import BLOCK, MISSING
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def _add_terms(by_column: F32, columns: I64, terms: F32, logits: F32) -> None:
                 logits[i] += above * np.float32(x > threshold) + below * np.float32(x <= threshold)
 
 
-@called_with(matrices="values terms scratch")
+@with_signature(matrices="values terms scratch")
 @kernel
 def add_terms_in_blocks(values: F32, columns: I64, terms: F32, logits: F32, scratch: F32) -> None:
     """Add the terms to transposed blocks, which vectorizes. See ps.optimizers.stacking.add_terms()."""
@@ -62,14 +62,14 @@ def add_terms_in_blocks(values: F32, columns: I64, terms: F32, logits: F32, scra
         _add_terms(scratch, columns, terms, out)
 
 
-@called_with(matrices="values terms")
-@brief_kernel
-def add_terms_to_few(values: F32, columns: I64, terms: F32, logits: F32) -> None:
+@with_signature(matrices="values terms")
+@gil_kernel
+def add_terms_holding_gil(values: F32, columns: I64, terms: F32, logits: F32) -> None:
     """Add the terms without releasing the GIL, for small inputs."""
     _add_terms(values.T, columns, terms, logits)
 
 
-@called_with(matrices="examples terms out")
+@with_signature(matrices="examples terms out")
 @kernel
 def write_centered(examples: F32, begin: Int, rows: I64, terms: F32, out: F32) -> None:
     """Write the centered values of the terms in `rows` to `out` (float32[rows, n]). MISSING becomes 0.
@@ -94,7 +94,7 @@ def write_centered(examples: F32, begin: Int, rows: I64, terms: F32, out: F32) -
                 own[i] = _ZERO
 
 
-@called_with(matrices="values thresholds out")
+@with_signature(matrices="values thresholds out")
 @kernel
 def write_bins(values: F32, thresholds: F32, out: U8) -> None:
     """Count the thresholds (float32[k, t]) below each of `values` (float32[k, n]). MISSING gets the bin t + 1."""
@@ -107,7 +107,7 @@ def write_bins(values: F32, thresholds: F32, out: U8) -> None:
                 own[i] += np.uint8((given[i] > threshold) & (given[i] != MISSING))
 
 
-@called_with(matrices="bins out")
+@with_signature(matrices="bins out")
 @kernel
 def add_to_bins(bins: U8, amounts: F32, out: F32) -> None:
     """Add each example's amount (float32[n]) to its bin (uint8[n, k]) in every row of `out` (float32[k, any])."""

@@ -1,4 +1,4 @@
 """Numba kernels for state updates and stale pushes. They take plain arrays, and never allocate.
 
-Interface: the kernels of `placed`, `delay.project` and `delay.compensate`.
+Interface: the kernels of `placed`, `delay.write_dot_products` and `delay.compensate`.
 """

@@ -24,7 +24,7 @@ def _dot(grads: F32, rows: F32, at: Int, width: Int) -> np.float32:
 
 
 @kernel
-def project(grads: F32, rows: F32, width: Int, out: F32) -> None:
+def write_dot_products(grads: F32, rows: F32, width: Int, out: F32) -> None:
     """Write the dot product of each gradient and its row to `out`, float32[n]."""
     for i in range(out.shape[0]):
         store(out, i, _dot(grads, rows, i * width, width))
@@ -32,7 +32,7 @@ def project(grads: F32, rows: F32, width: Int, out: F32) -> None:
 
 @kernel
 def compensate(grads: F32, rows: F32, width: Int, counts: U32, pulled: F32, fields: Int) -> None:
-    """Overwrite the current rows with the corrected gradients. `pulled` is from project() on the old rows."""
+    """Overwrite the current rows with the corrected gradients. `pulled` is from write_dot_products() on the old rows."""
     for i in range(counts.shape[0]):
         at = i * width
         moved, error = _dot(grads, rows, at, width) - load(pulled, i), load(grads, at)

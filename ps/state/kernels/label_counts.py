@@ -6,15 +6,15 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U64, Int
 from trilith.base.jit.decorators import kernel
-from trilith.ps.kernels.expire import evict_one, living_row
+from trilith.ps.kernels.expire import evict_one, find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, LIVE, thin_out
+from trilith.ps.kernels.index import ADMITTED, LIVE, grow_index
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import prefetch_ahead
 from trilith.ps.kernels.policy import SlotPolicies
 from trilith.ps.kernels.push import create_row
-from trilith.ps.kernels.rows import see
+from trilith.ps.kernels.rows import mark_seen
 
 # A row is scaled down to this many examples of its first label's rarer class, so that its rate follows changes.
 MOST_RARE = 1_024.0
@@ -41,14 +41,14 @@ def add_counts(
     for i in range(len(fids)):
         prefetch_ahead(t, layout.stride, fids, i, mixed, found)
         fid = load(fids, i)
-        row = living_row(t, layout, policies, fid, mix64(fid), removed)
+        row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
             # The second eviction shrinks a table whose limit was lowered.
             for _ in range(min(t.counters[LIVE] + 1 - max_rows, 2)):
                 evict_one(t, layout, policies, removed)
             t.counters[ADMITTED] += 1
             row = create_row(t, layout, policies, fid, mix64(fid), now_s)
-        see(t, layout, row, now_s, epoch)
+        mark_seen(t, layout, row, now_s, epoch)
         at = row * layout.stride + layout.weights_at
         for word in range(width):
             store(t.words, at + word, load(t.words, at + word) + load(updates, i * width + word))
@@ -60,4 +60,4 @@ def add_counts(
         if excess > 1:
             for word in range(width):
                 t.words[at + word] /= excess
-    thin_out(t, layout.stride // 2, t.counters[ADMITTED] - admitted)
+    grow_index(t, layout.stride // 2, t.counters[ADMITTED] - admitted)

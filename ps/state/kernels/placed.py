@@ -6,15 +6,15 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U8, U16, U32, U64, Int
 from trilith.base.jit.decorators import kernel
-from trilith.ps.kernels.example_rows import RUN, begin_run
+from trilith.ps.kernels.example_rows import RUN, prepare_chunk_rows
 from trilith.ps.kernels.index import CLOCK_S
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import load, lowest_bit, store
-from trilith.ps.kernels.kalman import kalman
+from trilith.ps.kernels.kalman import kalman_step
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.optimize import HYPER_WIDTH, KALMAN, init_state
-from trilith.ps.kernels.policy import SlotPolicies, is_overdue, policy_of
-from trilith.ps.kernels.rows import copy_floats, see
+from trilith.ps.kernels.policy import SlotPolicies, is_row_expired, policy_index
+from trilith.ps.kernels.rows import copy_floats, mark_seen
 
 _MASK_BITS = 64
 _NO_LIMIT = np.int64(1 << 62)
@@ -56,9 +56,9 @@ def place_rows(
         if n + _MASK_BITS > RUN or end == fids.shape[0]:
             bounds[0], bounds[1] = 0, n
             chunk = own, bounds, bounds[:0], np.int64(0), now_s, np.uint64(0), epoch, _NO_LIMIT
-            begin_run(t, layout, policies, *chunk, removed, recent, mixed, found, rows)
+            prepare_chunk_rows(t, layout, policies, *chunk, removed, recent, mixed, found, rows)
             for i in range(n):
-                see(t, layout, load(rows, i), now_s, epoch)
+                mark_seen(t, layout, load(rows, i), now_s, epoch)
                 store(places, load(order, i), shift + load(rows, i) * layout.stride)
             n = np.int64(0)
 
@@ -76,8 +76,8 @@ def copy_rows(
     for i in range(fids.shape[0]):
         fid, at = load(fids, i), i * layout.stride
         is_missing = load(t.words, at + layout.state_at) == 0  # a variance is never 0
-        if is_missing or is_overdue(t, layout, policies, i, fid, load(t.counters, CLOCK_S)):
-            settings = policy_of(policies, fid) * HYPER_WIDTH
+        if is_missing or is_row_expired(t, layout, policies, i, fid, load(t.counters, CLOCK_S)):
+            settings = policy_index(policies, fid) * HYPER_WIDTH
             init_weights(kind, out, i * size, width, zeros, scale, policies.seed, fid)
             init_state(KALMAN, out, i * size, i * size + width, width, policies.hyper, settings)
         else:
@@ -91,6 +91,6 @@ def step_rows(
     """Apply one Kalman step to each row that copy_rows() wrote, with the sum of counts[i] gradients."""
     width = layout.width
     for i in range(fids.shape[0]):
-        at, settings = i * layout.stride, policy_of(policies, load(fids, i)) * HYPER_WIDTH
+        at, settings = i * layout.stride, policy_index(policies, load(fids, i)) * HYPER_WIDTH
         count = np.int64(load(counts, i))
-        kalman(words, at, at + width, width, grads, i * width, policies.hyper, settings, count)
+        kalman_step(words, at, at + width, width, grads, i * width, policies.hyper, settings, count)

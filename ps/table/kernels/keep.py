@@ -6,20 +6,20 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U32, U64, Int
 from trilith.base.jit.decorators import kernel
-from trilith.ps.kernels.expire import evict_one, living_row
+from trilith.ps.kernels.expire import evict_one, find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, LIVE, thin_out
+from trilith.ps.kernels.index import ADMITTED, LIVE, grow_index
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.lanes import LANES, lanes_of, load_lanes, store_lanes
+from trilith.ps.kernels.lanes import LANES, broadcast, load_lanes, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import prefetch_ahead
 from trilith.ps.kernels.policy import SlotPolicies
-from trilith.ps.kernels.push import admitted_row, create_row
-from trilith.ps.kernels.rows import see
+from trilith.ps.kernels.push import create_row, create_row_if_admitted
+from trilith.ps.kernels.rows import mark_seen
 
 
 @kernel
-def keep_rows(
+def ensure_and_touch_rows(
     t: TableArrays,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -39,14 +39,14 @@ def keep_rows(
     for i in range(fids.shape[0]):
         prefetch_ahead(t, layout.stride, fids, i, mixed, found)
         fid = load(fids, i)
-        row = living_row(t, layout, policies, fid, mix64(fid), removed)
+        row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
             if t.counters[LIVE] >= capacity_rows:
                 evict_one(t, layout, policies, removed)
             t.counters[ADMITTED] += 1
             row = create_row(t, layout, policies, fid, mix64(fid), now_s)
-        see(t, layout, row, now_s, epoch)
-    thin_out(t, layout.stride // 2, t.counters[ADMITTED] - admitted)
+        mark_seen(t, layout, row, now_s, epoch)
+    grow_index(t, layout.stride // 2, t.counters[ADMITTED] - admitted)
 
 
 @kernel
@@ -72,18 +72,18 @@ def merge_rows(
     for i in range(fids.shape[0]):
         prefetch_ahead(t, layout.stride, fids, i, mixed, found)
         fid, count = load(fids, i), np.int64(load(counts, i))
-        row = living_row(t, layout, policies, fid, mix64(fid), removed)
+        row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
-            row = admitted_row(
+            row = create_row_if_admitted(
                 t, layout, policies, fid, mix64(fid), count, now_s, salt, capacity_rows, removed
             )
         if row >= 0:
-            see(t, layout, row, now_s, epoch)
+            mark_seen(t, layout, row, now_s, epoch)
             at = row * layout.stride + layout.weights_at
             for j in range(0, in_lanes, LANES):
-                lanes = lanes_of(load(retentions, i)) * load_lanes(t.words, at + j)
+                lanes = broadcast(load(retentions, i)) * load_lanes(t.words, at + j)
                 store_lanes(t.words, at + j, load_lanes(offsets, i * width + j) + lanes)
             for j in range(in_lanes, width):
                 kept = load(retentions, i) * load(t.words, at + j)
                 store(t.words, at + j, load(offsets, i * width + j) + kept)
-    thin_out(t, layout.stride // 2, t.counters[ADMITTED] - admitted)
+    grow_index(t, layout.stride // 2, t.counters[ADMITTED] - admitted)

@@ -7,7 +7,7 @@ import math
 import numpy as np
 
 from trilith.base.arrays import F32, F64, I64, Int
-from trilith.base.jit.decorators import brief_kernel, inlined
+from trilith.base.jit.decorators import gil_kernel, inlined
 from trilith.ps.kernels.intrinsics import load, store
 
 # Integration steps over the range of winning scores. Propensities are accurate to about 0.001.
@@ -22,13 +22,13 @@ CDF = np.array(
 
 
 @inlined
-def _interpolated(cdf: F64, at: float) -> float:
+def _interpolate_cdf(cdf: F64, at: float) -> float:
     at = min(at, 2.0 * _MIDDLE) if at > 0 else 0.0
     below = load(cdf, int(at))
     return float(below + (at - int(at)) * (load(cdf, int(at) + 1) - below))
 
 
-@brief_kernel
+@gil_kernel
 def take_best_samples(left: F64, deviations: F64, noise: F64, chosen: I64, samples: F64) -> None:
     """Give each of k positions the best of n samples, and set its mean in `left` to -inf. noise: float64[k * n]."""
     for place in range(len(chosen)):
@@ -40,7 +40,7 @@ def take_best_samples(left: F64, deviations: F64, noise: F64, chosen: I64, sampl
         left[chosen[place]] = -math.inf
 
 
-@brief_kernel
+@gil_kernel
 def win_chances(means: F64, deviations: F64, chosen: I64, cdf: F64, others: F64, out: F64) -> None:
     """Set out[:k] to each chosen candidate's chance to draw the best sample of those that remain.
 
@@ -65,18 +65,18 @@ def win_chances(means: F64, deviations: F64, chosen: I64, cdf: F64, others: F64,
         first, step = _MIDDLE + (low - means[i]) * scale, (high - low) / STEPS * scale
         if at < k:
             # Integrate P(this sample is in the step) * P(all other samples are below it).
-            chance, before = 0.0, _interpolated(cdf, first)
+            chance, before = 0.0, _interpolate_cdf(cdf, first)
             for j in range(1, STEPS + 1):
-                below = _interpolated(cdf, first + j * step)
+                below = _interpolate_cdf(cdf, first + j * step)
                 chance += (below - before) * (others[j - 1] + others[j]) / 2
                 before = below
             out[at] = min(chance, 1.0)
         for j in range(STEPS + 1):
             # The floor avoids subnormal numbers, which are slow.
-            store(others, j, max(load(others, j) * _interpolated(cdf, first + j * step), 1e-200))
+            store(others, j, max(load(others, j) * _interpolate_cdf(cdf, first + j * step), 1e-200))
 
 
-@brief_kernel
+@gil_kernel
 def candidate_deviations(
     evidence: F32,
     prior: float,

@@ -7,7 +7,7 @@ import math
 import numpy as np
 
 from trilith.base.arrays import F64, I64, Bool, Int
-from trilith.base.jit.decorators import brief_kernel, kernel
+from trilith.base.jit.decorators import gil_kernel, kernel
 from trilith.ps.kernels.hashing import mix64
 
 # Candidates without uncertainty are ranked by their logits, and ties are broken at random.
@@ -64,14 +64,14 @@ def fill_slate(
         out[2 * k + place], chances[pick] = min(chances[pick], 1.0), _TAKEN
 
 
-@brief_kernel
+@gil_kernel
 def to_probabilities(logits: F64) -> None:
     """Apply the sigmoid in place."""
     for i in range(len(logits)):
         logits[i] = 1 / (1 + math.exp(-logits[i]))
 
 
-@brief_kernel
+@gil_kernel
 def fill_small_slate(
     logits: F64, deviations: F64, rule: F64, seed: Int, chosen: I64, greedy: Bool, out: F64
 ) -> None:

@@ -5,7 +5,7 @@ import json
 import pytest
 from sklearn.base import clone
 
-from tests.released.archives import assert_matches, assert_resumed, unpacked, unpickled
+from tests.released.archives import assert_matches, assert_resumed, extract_release, unpickled
 from tests.released.models import ESTIMATORS, TRAINED, estimator_results, train_estimator
 
 pytestmark = pytest.mark.system
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.system
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.InconsistentVersionWarning")
 @pytest.mark.parametrize("name", ESTIMATORS)
 def test_estimator_from_an_earlier_release_loads_resumes_and_clones(name, tmp_path):
-    said = unpacked("cf08d55", tmp_path)["estimators"][name]
+    said = extract_release("cf08d55", tmp_path)["estimators"][name]
     records = json.loads((tmp_path / "records.json").read_text())
     estimator = unpickled(tmp_path, name)
     assert_matches(estimator_results(name, estimator, records), said["saved"], name)

@@ -8,9 +8,9 @@ import pytest
 import trilith.base.jit.decorators  # noqa: F401  it subscribes to numba
 from trilith.base.clock import ManualClock
 from trilith.base.jit.compilation import is_compiling, on_compile, on_first_compile
-from trilith.ingest.joiner.status import JoinWatch
+from trilith.ingest.joiner.status import JoinStallDetector
 from trilith.ingest.stream.prefetch import Prefetcher
-from trilith.worker.stages import Stages
+from trilith.worker.stages import StageTimer
 
 pytestmark = pytest.mark.system
 
@@ -52,8 +52,8 @@ def test_failed_compilation_clears_the_compiling_flag():
 
 def test_compilation_does_not_count_as_a_worker_or_joiner_stall():
     clock = ManualClock()
-    stages, joiner, during = Stages(clock), JoinWatch(clock), []
-    joiner.begin(10.0)
+    stages, joiner, during = StageTimer(clock), JoinStallDetector(clock), []
+    joiner.mark_started(10.0)
 
     def stalls():
         return stages.stalled_s, joiner.state.stalled_s

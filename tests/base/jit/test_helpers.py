@@ -15,7 +15,7 @@ def scaled(x, factor):
 @pytest.fixture(autouse=True)
 def _check_numba_again():
     yield
-    numba_private._falls_back.cache_clear()
+    numba_private._needs_fallback.cache_clear()
 
 
 @pytest.mark.parametrize("decorator", [inlined, out_of_line])
@@ -40,7 +40,7 @@ def test_error_in_a_helper_is_reported():
 
 def test_helpers_work_and_warn_once_if_numba_has_changed(monkeypatch, caplog):
     monkeypatch.delattr(numba.core.codegen, "JITCodeLibrary")
-    numba_private._falls_back.cache_clear()
+    numba_private._needs_fallback.cache_clear()
     first, second = inlined(scaled), inlined(scaled)
     assert numba.njit(lambda n: first(n, 2) + second(n, 3))(5) == 25
     assert [record.getMessage()[:6] for record in caplog.records] == ["numba "]

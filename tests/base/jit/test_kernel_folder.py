@@ -18,7 +18,7 @@ from trilith.base.jit.kernel_folder import (
     VARIABLE,
     KernelFolderError,
     WritableKernelFolder,
-    folder_in_use,
+    active_kernel_folder,
 )
 from trilith.base.jit.kernel_target import Target, native_target, portable_target
 from trilith.model.kernels.fids import cross_fids
@@ -29,16 +29,16 @@ if TYPE_CHECKING:
 FIDS = np.arange(3, dtype=np.uint64)
 
 
-def crossed(kernel) -> list[int]:
+def run_cross_kernel(kernel) -> list[int]:
     out = np.zeros_like(FIDS)
     kernel(FIDS, FIDS, np.uint64(0), out)
     return out.tolist()
 
 
-def imported_anew():
+def reimport_kernel():
     """The kernel, as a process has it that starts now; it is right."""
     kernel = decorators.kernel(cross_fids.py_func)
-    assert crossed(kernel) == crossed(cross_fids)
+    assert run_cross_kernel(kernel) == run_cross_kernel(cross_fids)
     return kernel
 
 
@@ -46,11 +46,11 @@ def imported_anew():
 def _as_at_the_start(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(decorators, "KERNELS", {})
     monkeypatch.setattr(kernel_folder, "_filling", [])
-    folder_in_use.cache_clear()
+    active_kernel_folder.cache_clear()
     yield
-    folder_in_use.cache_clear()
-    numba_private._warn_about_other_numba.cache_clear()
-    numba_private._falls_back.cache_clear()
+    active_kernel_folder.cache_clear()
+    numba_private._warn_unsupported_numba.cache_clear()
+    numba_private._needs_fallback.cache_clear()
 
 
 @pytest.fixture
@@ -59,13 +59,13 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     usual = os.umask(0o077)
     try:
         filling = WritableKernelFolder(tmp_path / "kernels", native_target())
-        kernel_folder.fill(filling)
-        imported_anew()
+        kernel_folder.use_writable_folder(filling)
+        reimport_kernel()
         filling.save()
     finally:
         os.umask(usual)
     kernel_folder._filling.clear()
-    folder_in_use.cache_clear()
+    active_kernel_folder.cache_clear()
     monkeypatch.setenv(VARIABLE, str(filling.path))
     return filling.path
 
@@ -82,7 +82,7 @@ def rewrite(folder: Path, part: str, name: str, value: object) -> None:
 
 
 def test_precompiled_kernel_needs_no_other_cache(folder, caplog) -> None:
-    assert imported_anew().stats.cache_path is None
+    assert reimport_kernel().stats.cache_path is None
     assert not caplog.records
 
 
@@ -108,8 +108,8 @@ def test_unusable_kernels_are_reported_once_and_loaded_from_elsewhere(
     folder, caplog, reported
 ) -> None:
     SPOILT[reported](folder)
-    assert imported_anew().stats.cache_path is not None
-    imported_anew()
+    assert reimport_kernel().stats.cache_path is not None
+    reimport_kernel()
     [record] = caplog.records
     assert reported in record.getMessage()
     assert f"trilith warm-up JOB.yaml --out {folder}" in record.getMessage()
@@ -118,7 +118,7 @@ def test_unusable_kernels_are_reported_once_and_loaded_from_elsewhere(
 def test_kernel_files_of_another_version_are_not_loaded(folder, caplog) -> None:
     """As after one folder was copied over another."""
     rewrite(folder, "target", "cpu", "another")
-    imported_anew()
+    reimport_kernel()
     assert "is missing" in caplog.text
 
 
@@ -129,7 +129,7 @@ def test_any_kernel_source_change_changes_the_version(tmp_path, monkeypatch) -> 
         (tmp_path / package / "kernels").mkdir(parents=True)
         for text in ("ONE = 1", "ONE = 2"):
             (tmp_path / package / "kernels" / "inlined.py").write_text(text)
-            seen.add(kernel_folder._made_with.__wrapped__()["Trilith's kernels"])
+            seen.add(kernel_folder._build_environment.__wrapped__()["Trilith's kernels"])
     assert len(seen) == 8
 
 
@@ -149,8 +149,8 @@ def test_unrelated_kernel_list_is_not_overwritten(tmp_path) -> None:
 
 def test_native_code_is_never_saved_as_portable(tmp_path) -> None:
     filling = WritableKernelFolder(tmp_path, portable_target())
-    kernel_folder.fill(filling)
-    imported_anew()
+    kernel_folder.use_writable_folder(filling)
+    reimport_kernel()
     with pytest.raises(KernelFolderError, match="did not export"):
         filling.save()
     assert not filling.files()
@@ -159,14 +159,14 @@ def test_native_code_is_never_saved_as_portable(tmp_path) -> None:
 def test_kernels_run_if_numba_changes_its_loading_and_caching(folder, monkeypatch, caplog) -> None:
     monkeypatch.delattr(CompileResult, "_rebuild")
     monkeypatch.setattr(Dispatcher, "enable_caching", lambda _: None)
-    imported_anew()
+    reimport_kernel()
     assert "cannot be loaded by this numba version" in caplog.text
     assert "has internals that this Trilith version does not support" in caplog.text
 
 
 def test_kernels_run_uncached_if_numba_fails_the_check(monkeypatch, caplog) -> None:
-    crossed(cross_fids)
+    run_cross_kernel(cross_fids)
     monkeypatch.delattr(FunctionCache.__base__, "_load_overload")
-    numba_private._falls_back.cache_clear()
-    imported_anew()
+    numba_private._needs_fallback.cache_clear()
+    reimport_kernel()
     assert caplog.text.count("so kernels cannot be cached") == 1

@@ -19,7 +19,7 @@ import sys, threading
 import numpy as np
 from numba.core import event
 from trilith.base.jit.parallel import run_compiling
-from trilith.model.kernels.sigmoid import sigmoids, sigmoids_of_few
+from trilith.model.kernels.sigmoid import sigmoids, sigmoids_small
 from trilith.ps.kernels.magnitude import largest_magnitude
 
 {setup}
@@ -33,7 +33,7 @@ def first():
 def second():
     out = np.empty_like(x)
     sigmoids(x, out)
-    sigmoids_of_few(x, out)  # it calls the kernel that was just loaded
+    sigmoids_small(x, out)  # it calls the kernel that was just loaded
     found.append(out[0])
     both.wait()
 

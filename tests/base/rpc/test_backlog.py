@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from trilith.base.clock import ManualClock
-from trilith.base.rpc.backlog import LEAST_S, Backlog
+from trilith.base.rpc.backlog import LEAST_S, BacklogEstimator
 
 
 class Queue:
@@ -14,14 +14,14 @@ class Queue:
     def __init__(self) -> None:
         self.waiting = 1
         self.clock = ManualClock()
-        self.backlog = Backlog(self.clock, lambda: self.waiting)
+        self.backlog = BacklogEstimator(self.clock, lambda: self.waiting)
         self.respond(500)
 
     def respond(self, calls: int, each_s: float = 0.005) -> None:
         """Answer some calls."""
         for _ in range(calls):
             self.clock.advance_s(each_s)
-            self.backlog.responded()
+            self.backlog.record_response()
 
     def longest(self) -> int:
         """How many may wait so that one more is taken in."""
@@ -61,24 +61,24 @@ def test_server_slowdown_is_detected() -> None:
 
 def test_queue_wait_is_limited_to_half_the_shortest_deadline() -> None:
     queue = Queue()
-    queue.backlog.requested(float("inf"))
+    queue.backlog.record_deadline(float("inf"))
     assert queue.longest() == 9_999
-    queue.backlog.requested(2.0)
-    queue.backlog.requested(5.0)
+    queue.backlog.record_deadline(2.0)
+    queue.backlog.record_deadline(5.0)
     assert queue.longest() == pytest.approx(200, abs=1)
 
 
 def test_very_short_deadline_does_not_get_other_calls_rejected() -> None:
     queue = Queue()
-    queue.backlog.requested(0.001)
+    queue.backlog.record_deadline(0.001)
     assert queue.longest() == pytest.approx(LEAST_S * 200, abs=1)
 
 
 @pytest.mark.parametrize(("periods", "most"), [(1, 200), (2, 6_000)])
 def test_short_deadlines_are_forgotten(periods: int, most: int) -> None:
     queue = Queue()
-    queue.backlog.requested(2.0)
+    queue.backlog.record_deadline(2.0)
     for _ in range(periods):
         queue.clock.advance_s(2.0)
-        queue.backlog.requested(60.0)
+        queue.backlog.record_deadline(60.0)
     assert queue.longest() == pytest.approx(most, abs=1)

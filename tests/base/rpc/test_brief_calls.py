@@ -16,10 +16,10 @@ from trilith.base.rpc.brief_calls import (
     MOST_BYTES,
     MOST_WAITING,
     PROVEN,
-    BriefCalls,
-    BriefStreak,
+    FastCallDispatcher,
+    FastCallStreak,
 )
-from trilith.base.rpc.call_threads import CallThreads
+from trilith.base.rpc.call_threads import CallThreadPool
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
 
 if TYPE_CHECKING:
@@ -32,8 +32,10 @@ class Calls:
     """This thread takes them in."""
 
     def __init__(self) -> None:
-        self.clock, self.threads = ManualClock(), CallThreads(1, 1, "pool")
-        self.brief = BriefCalls(self.threads, self.clock, lambda method: method == "Predict")
+        self.clock, self.threads = ManualClock(), CallThreadPool(1, 1, "pool")
+        self.brief = FastCallDispatcher(
+            self.threads, self.clock, lambda method: method == "Predict"
+        )
         self._ran_in = SimpleQueue[str]()
 
     def begin(
@@ -43,26 +45,28 @@ class Calls:
             work()
             self._ran_in.put(threading.current_thread().name)
 
-        self.brief.begin(self.threads.new_job(run), method, size)
+        self.brief.schedule(self.threads.create_call(run), method, size)
 
-    def are_here(self, count: int = 1) -> list[bool]:
+    def ran_inline(self, count: int = 1) -> list[bool]:
         """Of the next so many calls, whether this thread answers them."""
         while len(self.brief):
-            self.brief.respond_one()
+            self.brief.process_one()
         found = [self._ran_in.get(timeout=30) != "pool" for _ in range(count)]
-        until(lambda: not self.threads.waiting and not self.threads._busy, "idle threads")
+        until(
+            lambda: not self.threads.waiting_count and not self.threads._busy_count, "idle threads"
+        )
         return found
 
-    def prove(self) -> None:
+    def complete_streak(self) -> None:
         for _ in range(PROVEN):
             self.begin()
-        assert self.are_here(PROVEN) == [False] * PROVEN
+        assert self.ran_inline(PROVEN) == [False] * PROVEN
 
 
 @pytest.fixture
 def calls() -> Iterator[Calls]:
     found = Calls()
-    found.prove()
+    found.complete_streak()
     yield found
     found.threads.shutdown()
 
@@ -70,49 +74,49 @@ def calls() -> Iterator[Calls]:
 def test_calls_known_to_be_fast_run_inline(calls: Calls) -> None:
     calls.begin()
     calls.begin(size=MOST_BYTES)
-    assert calls.are_here(2) == [True, True]
+    assert calls.ran_inline(2) == [True, True]
 
 
 @pytest.mark.parametrize(("method", "size"), [("Explain", 1), ("Predict", MOST_BYTES + 1)])
 def test_potentially_slow_call_runs_in_a_thread(calls: Calls, method: str, size: int) -> None:
     calls.begin(method, size)
-    assert calls.are_here() == [False]
+    assert calls.ran_inline() == [False]
 
 
 def test_calls_must_requalify_for_inline_handling_after_a_slow_call(calls: Calls) -> None:
     calls.begin(work=lambda: calls.clock.advance_s(2 * BRIEF_S))
-    assert calls.are_here() == [True]
-    calls.prove()
+    assert calls.ran_inline() == [True]
+    calls.complete_streak()
     calls.begin()
-    assert calls.are_here() == [True]
+    assert calls.ran_inline() == [True]
 
 
 def test_long_queue_is_handled_by_threads(calls: Calls) -> None:
     for _ in range(MOST_WAITING + 1):
         calls.begin()
-    assert not any(calls.are_here(MOST_WAITING + 1))
+    assert not any(calls.ran_inline(MOST_WAITING + 1))
 
 
 def test_no_call_runs_inline_while_a_thread_may_hold_the_permit(calls: Calls) -> None:
     gate = threading.Event()
     calls.begin("Recommend", work=gate.wait)
     calls.begin()
-    calls.brief.respond_one()
+    calls.brief.process_one()
     gate.set()
-    assert calls.are_here(2) == [False, False]
+    assert calls.ran_inline(2) == [False, False]
 
 
 def test_a_brief_call_in_a_thread_does_not_send_later_calls_to_threads(calls: Calls) -> None:
     first, second = threading.Event(), threading.Event()
     calls.begin("Recommend", work=first.wait)
     calls.begin(work=second.wait)
-    calls.brief.respond_one()
+    calls.brief.process_one()
     first.set()
-    until(lambda: not calls.threads.waiting, "the brief call to start")
+    until(lambda: not calls.threads.waiting_count, "the brief call to start")
     calls.begin()
-    calls.brief.respond_one()
+    calls.brief.process_one()
     second.set()
-    assert calls.are_here(3) == [False, True, False]
+    assert calls.ran_inline(3) == [False, True, False]
 
 
 @pytest.mark.parametrize(("each_s", "is_proven"), [(0.9 * BRIEF_S, True), (1.1 * BRIEF_S, False)])
@@ -120,11 +124,11 @@ def test_waiting_for_earlier_calls_does_not_make_a_call_slow(
     each_s: float, is_proven: bool
 ) -> None:
     clock = ManualClock()
-    streak = BriefStreak(clock)
+    streak = FastCallStreak(clock)
     for _ in range(PROVEN):
         clock.advance_s(each_s)
         streak.record(0.0)
-    assert streak.is_proven == is_proven
+    assert streak.is_reliably_brief == is_proven
 
 
 def test_server_handles_fast_calls_inline_without_leaking_call_slots() -> None:

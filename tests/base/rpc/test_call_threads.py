@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from trilith.base.rpc.call_threads import CallThreads
+from trilith.base.rpc.call_threads import CallThreadPool
 
 pytestmark = pytest.mark.system
 
@@ -24,20 +24,20 @@ def await_end(job: Any) -> None:
 class Calls:
     """Calls that run until `over`."""
 
-    def __init__(self, threads: CallThreads) -> None:
+    def __init__(self, threads: CallThreadPool) -> None:
         self.threads = threads
         self.over = threading.Event()
         self.began = threading.Semaphore(0)
         self.jobs: list[Any] = []
 
     def __call__(self) -> None:
-        self.jobs.append(self.threads.current)
+        self.jobs.append(self.threads.current_call)
         self.began.release()
         assert self.over.wait(DEADLINE_S)
 
 
 def test_concurrent_calls_are_limited_to_the_thread_count() -> None:
-    threads = CallThreads(2, 100, "test")
+    threads = CallThreadPool(2, 100, "test")
     calls = Calls(threads)
     done = [threads.submit(calls) for _ in range(5)]
     for _ in range(2):
@@ -53,7 +53,7 @@ def test_concurrent_calls_are_limited_to_the_thread_count() -> None:
 
 
 def test_detached_call_frees_its_slot_for_other_calls() -> None:
-    threads = CallThreads(1, 3, "test")
+    threads = CallThreadPool(1, 3, "test")
     calls = Calls(threads)
     done = [threads.submit(calls) for _ in range(5)]
     assert calls.began.acquire(timeout=DEADLINE_S)
@@ -72,7 +72,7 @@ def test_detached_call_frees_its_slot_for_other_calls() -> None:
 
 
 def test_most_recently_used_thread_is_reused_first() -> None:
-    threads = CallThreads(4, 4, "test")
+    threads = CallThreadPool(4, 4, "test")
     used = []
     for _ in range(20):
         ran = threading.Event()
@@ -88,7 +88,7 @@ def test_most_recently_used_thread_is_reused_first() -> None:
 
 
 def test_failing_call_does_not_leak_a_thread(caplog: pytest.LogCaptureFixture) -> None:
-    threads = CallThreads(1, 1, "test")
+    threads = CallThreadPool(1, 1, "test")
 
     def fail() -> None:
         raise ValueError("of a call")

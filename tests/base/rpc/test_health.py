@@ -62,10 +62,10 @@ def test_watchers_are_notified_once_of_each_change() -> None:
     call.begin()
     stranger.begin()
     for serving in (False, True, True, False):
-        health.announce(serving=serving)
-    health.end()
-    health.announce(serving=True)
-    health.end()
+        health.set_serving(serving=serving)
+    health.close()
+    health.set_serving(serving=True)
+    health.close()
     assert call.said == [NOT_SERVING, SERVING, NOT_SERVING, None]
     assert stranger.said == [UNKNOWN, None]
     late = Call(health)
@@ -80,8 +80,8 @@ def test_disconnected_watcher_gets_no_more_updates() -> None:
     call.hang_up()
     gone.is_over = True
     gone.begin()
-    health.announce(serving=True)
-    health.end()
+    health.set_serving(serving=True)
+    health.close()
     assert call.said == [NOT_SERVING]
     assert gone.said == []
 
@@ -98,7 +98,7 @@ def test_in_flight_message_does_not_block_a_disconnecting_watcher(what: str) -> 
         slow.begin()
         slow.sending.clear()
         slow.let_through.clear()
-        doing = health.end if what == "is told of the end" else reported(health)
+        doing = health.close if what == "is told of the end" else announce_callback(health)
     thread = threading.Thread(target=doing)
     thread.start()
     assert slow.sending.wait(DEADLINE_S)
@@ -111,8 +111,8 @@ def test_in_flight_message_does_not_block_a_disconnecting_watcher(what: str) -> 
     assert has_left
 
 
-def reported(health: Health) -> Callable[[], None]:
-    return lambda: health.announce(serving=True)
+def announce_callback(health: Health) -> Callable[[], None]:
+    return lambda: health.set_serving(serving=True)
 
 
 @pytest.mark.system
@@ -122,7 +122,7 @@ def test_last_status_sent_is_current_despite_concurrent_updates() -> None:
     coming = threading.Thread(target=call.begin)
     coming.start()
     assert call.sending.wait(DEADLINE_S)
-    telling = threading.Thread(target=reported(health))
+    telling = threading.Thread(target=announce_callback(health))
     telling.start()
     call.let_through.set()
     coming.join(DEADLINE_S)
@@ -138,9 +138,9 @@ def server() -> Iterator[tuple[Health, str]]:
     health_pb2_grpc.add_HealthServicer_to_server(health, server)
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
-    health.announce(serving=True)
+    health.set_serving(serving=True)
     yield health, f"127.0.0.1:{port}"
-    health.end()
+    health.close()
     assert server.stop(DEADLINE_S).wait(DEADLINE_S)
     threads.shutdown()
 
@@ -168,7 +168,7 @@ def test_client_churn_does_not_block_health_watchers(server: tuple[Health, str])
         thread.start()
     changes = 0
     while any(thread.is_alive() for thread in threads):
-        health.announce(serving=changes % 2 == 0)
+        health.set_serving(serving=changes % 2 == 0)
         changes += 1
         threads[changes % len(threads)].join(0.005)
     assert told_times == [50] * len(told_times)

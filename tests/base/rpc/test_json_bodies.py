@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from trilith.base.rpc import json_bodies
-from trilith.base.rpc.http_calls import HttpError, decoded_json
+from trilith.base.rpc.http_calls import HttpError, decode_json_body
 from trilith.serving.server import json_messages as plain
 
 PREDICT = msgspec.json.Decoder(plain.PredictRequest)
@@ -18,7 +18,7 @@ AT_US = 1_800_000_000_000_001
 
 
 def recommend(**members) -> plain.RecommendRequest:
-    return decoded_json(RECOMMEND, json.dumps(members).encode())
+    return decode_json_body(RECOMMEND, json.dumps(members).encode())
 
 
 @pytest.mark.parametrize("name", plain.RecommendRequest.__struct_fields__)
@@ -58,7 +58,7 @@ def test_the_bound_of_a_filter_stays_exact(bound: float) -> None:
 
 def test_nan_and_infinity_stay_numbers_and_strings_stay_strings() -> None:
     body = json.dumps({"candidates": [{"a": math.nan, "b": -math.inf, "c": "NaN"}]})
-    [found] = decoded_json(PREDICT, body.encode()).candidates
+    [found] = decode_json_body(PREDICT, body.encode()).candidates
     assert math.isnan(found["a"])
     assert (found["b"], found["c"]) == (-math.inf, "NaN")
 
@@ -102,8 +102,8 @@ def test_object_count_before_decoding_ignores_braces_in_strings(monkeypatch) -> 
     monkeypatch.setattr(json_bodies, "MOST_CONTAINERS", 10)
     monkeypatch.setattr(json_bodies, "_COUNTED_AT_ONCE", 7)
     record = {"text": '{{"[[\\', "more": "{" * 20}
-    json_bodies.check_containers(json.dumps([record] * 10).encode())
+    json_bodies.check_container_count(json.dumps([record] * 10).encode())
     with pytest.raises(ValueError, match="13 JSON objects, but the limit is 10"):
-        json_bodies.check_containers(json.dumps({"batch": [record] * 12}).encode()[:-2])
+        json_bodies.check_container_count(json.dumps({"batch": [record] * 12}).encode()[:-2])
     with pytest.raises(ValueError, match="21 JSON arrays"):
-        json_bodies.check_containers(json.dumps([[]] * 20).encode())
+        json_bodies.check_container_count(json.dumps([[]] * 20).encode())

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from tests.ports import free_port
-from trilith.base.rpc.listening import HeldPort, PortUnavailableError
+from trilith.base.rpc.listening import PortUnavailableError, ReservedPort
 
 pytestmark = pytest.mark.system
 
@@ -15,12 +15,12 @@ pytestmark = pytest.mark.system
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "0.0.0.0"])  # noqa: S104
 def test_reserved_port_cannot_be_bound_until_released(host: str) -> None:
     port = free_port()
-    held = HeldPort(host, port)
+    held = ReservedPort(host, port)
     with pytest.raises(PortUnavailableError, match=f":{port} cannot be listened on: the port is"):
-        HeldPort("127.0.0.1", port)
+        ReservedPort("127.0.0.1", port)
     held.release()
     held.release()
-    HeldPort("127.0.0.1", port).release()
+    ReservedPort("127.0.0.1", port).release()
 
 
 def test_a_port_is_free_at_once_after_its_connections_were_closed() -> None:
@@ -28,12 +28,12 @@ def test_a_port_is_free_at_once_after_its_connections_were_closed() -> None:
         port = server.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port)):
             server.accept()[0].close()  # this side waits for late packets
-    HeldPort("127.0.0.1", port).release()
+    ReservedPort("127.0.0.1", port).release()
 
 
 def test_an_address_of_another_machine_is_rejected() -> None:
     with pytest.raises(PortUnavailableError, match="this machine has no such address"):
-        HeldPort("192.0.2.1", 0)
+        ReservedPort("192.0.2.1", 0)
 
 
 def test_unresolvable_host_name_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,4 +43,4 @@ def test_unresolvable_host_name_is_rejected(monkeypatch: pytest.MonkeyPatch) -> 
     # As a name server answers: none is asked.
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     with pytest.raises(PortUnavailableError, match=r"the host name \S+ does not resolve"):
-        HeldPort("no-such-host.invalid", 0)
+        ReservedPort("no-such-host.invalid", 0)

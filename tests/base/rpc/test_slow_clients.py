@@ -9,7 +9,7 @@ import pytest
 
 from tests.ps.net.served import DEADLINE_S
 from trilith.base.clock import ManualClock
-from trilith.base.rpc.call_threads import CallThreads
+from trilith.base.rpc.call_threads import CallThreadPool
 from trilith.base.rpc.slow_clients import (
     BODY_S,
     CALL_TIMEOUT_S,
@@ -52,10 +52,10 @@ def test_call_with_an_unread_response_is_terminated() -> None:
     assert calls[2].over is None  # gRPC ends it at its deadline
     calls[1].over()
     clock.advance_s(CALL_TIMEOUT_S - 1)
-    untaken.look()
+    untaken.check_timeouts()
     assert not calls[0].is_ended
     clock.advance_s(1)
-    untaken.look()
+    untaken.check_timeouts()
     assert [call.is_ended for call in calls] == [True, False, False]
 
 
@@ -74,28 +74,28 @@ class Awaited:
 @pytest.mark.parametrize(("count", "time_s"), [(MANY, BODY_S), (MANY + 1, SHORT_BODY_S)])
 def test_request_timeout_shrinks_when_many_requests_are_pending(count: int, time_s: float) -> None:
     clock = ManualClock()
-    threads = CallThreads(count, 2 * count, "test")
+    threads = CallThreadPool(count, 2 * count, "test")
     unfinished = UnfinishedCalls(clock, threads)
     calls = [Awaited() for _ in range(count)]
 
     def wait(call: Any) -> None:
-        unfinished.add(call, threads.current)
+        unfinished.add(call, threads.current_call)
         call.began.set()
         assert call.is_ended.wait(DEADLINE_S)
 
     done = [threads.submit(wait, call) for call in calls]
     for call in calls:
         assert call.began.wait(DEADLINE_S)
-    unfinished.look()
+    unfinished.check_timeouts()
     assert all(job.is_counted for job in done)
     clock.advance_s(MOMENT_S)
-    unfinished.look()
+    unfinished.check_timeouts()
     assert not any(job.is_counted for job in done)  # detached: gRPC counts them no longer
     clock.advance_s(time_s - 2 * MOMENT_S)
-    unfinished.look()
+    unfinished.check_timeouts()
     assert not any(call.is_ended.is_set() for call in calls)
     clock.advance_s(MOMENT_S)
-    unfinished.look()
+    unfinished.check_timeouts()
     ended = [call.is_ended.is_set() for call in calls]
     assert ended == [True] * (count if count <= MANY else count - MANY) + [False] * (
         0 if count <= MANY else MANY

@@ -8,8 +8,8 @@ import pytest
 
 from trilith.base.clock import ManualClock
 from trilith.base.rpc import stream_window
-from trilith.base.rpc.call_threads import CallThreads
-from trilith.base.rpc.intake import Intake
+from trilith.base.rpc.call_threads import CallThreadPool
+from trilith.base.rpc.intake import AdmissionInterceptor
 from trilith.base.rpc.stream_window import GONE_S, LEAST, STEP, StreamLimits
 
 STREAMS = 100
@@ -28,8 +28,8 @@ class Call:
 
 def reject(windows: StreamLimits, calls: int, taken: dict[str, int], peer: str = "a") -> None:
     for _ in range(calls):
-        if windows.may_narrow:
-            windows.narrow(Call(peer, taken), peer)
+        if windows.can_reduce_limit:
+            windows.reduce_limit(Call(peer, taken), peer)
 
 
 def test_rejected_calls_reduce_the_stream_limit_until_the_server_catches_up() -> None:
@@ -37,7 +37,7 @@ def test_rejected_calls_reduce_the_stream_limit_until_the_server_catches_up() ->
     reject(windows, 30, taken)
     assert taken == {"a": 30}
     for widen in (True, False, True):
-        windows.responded("a", widen=widen)
+        windows.record_response("a", widen=widen)
     assert taken == {"a": 28}
 
 
@@ -53,21 +53,21 @@ def test_withheld_streams_are_capped_across_all_connections(monkeypatch: Any) ->
     for peer in ("a", "b"):
         reject(windows, 40, taken, peer)
     assert taken == {"a": 40, "b": 10}
-    windows.widen()
+    windows.raise_limits()
     assert taken == {"a": 40 - STEP, "b": 0}
-    assert windows.are_narrow
-    windows.widen()
+    assert windows.is_any_reduced
+    windows.raise_limits()
     assert taken == {"a": 0, "b": 0}
-    assert not windows.are_narrow
+    assert not windows.is_any_reduced
 
 
 def test_rejections_beyond_the_cap_are_cleared_once_the_queue_is_empty(monkeypatch: Any) -> None:
     monkeypatch.setattr(stream_window, "MOST_KEPT", STREAMS)
     windows, taken = StreamLimits(STREAMS, ManualClock()), dict[str, int]()
     reject(windows, 2 * STREAMS, taken)
-    assert not windows.may_narrow
-    windows.widen()
-    assert windows.may_narrow
+    assert not windows.can_reduce_limit
+    windows.raise_limits()
+    assert windows.can_reduce_limit
 
 
 def test_withheld_streams_of_closed_connections_are_released(monkeypatch: Any) -> None:
@@ -76,13 +76,13 @@ def test_withheld_streams_of_closed_connections_are_released(monkeypatch: Any) -
     windows = StreamLimits(STREAMS, clock)
     for peer in ("gone", "there"):
         reject(windows, 25, taken, peer)
-    assert not windows.may_narrow
+    assert not windows.can_reduce_limit
     for _ in range(2):
         clock.advance_s(0.6 * GONE_S)
-        windows.responded("there", widen=False)
-        windows.look()
+        windows.record_response("there", widen=False)
+        windows.restore_idle_limits()
     assert taken == {"gone": 0, "there": 25}
-    assert windows.may_narrow
+    assert windows.can_reduce_limit
 
 
 def test_calls_of_unknown_connections_are_held_until_the_queue_is_empty() -> None:
@@ -90,20 +90,20 @@ def test_calls_of_unknown_connections_are_held_until_the_queue_is_empty() -> Non
     windows = StreamLimits(STREAMS, clock)
     reject(windows, 10, taken, peer="")
     clock.advance_s(2 * GONE_S)
-    windows.look()
+    windows.restore_idle_limits()
     assert taken == {"": 10}
-    windows.widen()
+    windows.raise_limits()
     assert taken == {"": 0}
 
 
 @pytest.mark.system
 def test_stream_limit_does_not_grow_while_callers_give_up_before_admission() -> None:
     clock, taken = ManualClock(), dict[str, int]()
-    threads = CallThreads(1, 1, "calls")
-    intake = Intake("", clock, threads, turns=1, max_streams=STREAMS, max_bytes=1)
-    reject(intake._windows, STEP, taken)
+    threads = CallThreadPool(1, 1, "calls")
+    intake = AdmissionInterceptor("", clock, threads, turns=1, max_streams=STREAMS, max_bytes=1)
+    reject(intake._stream_limits, STEP, taken)
     intake.arrivals._was_late = True
-    intake.look()
+    intake.check_timeouts()
     assert taken == {"a": STEP}
-    intake.look()
+    intake.check_timeouts()
     assert taken == {"a": 0}

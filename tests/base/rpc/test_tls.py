@@ -12,7 +12,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from tests.certificates import Authority
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
-from trilith.base.rpc.certificates import make_shared, to_own_server
+from trilith.base.rpc.certificates import internal_client_tls, make_job_certificate
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
 from trilith.base.rpc.grpc_tls import open_channel, server_credentials
 from trilith.base.rpc.tls import Tls
@@ -39,7 +39,7 @@ def serving(tls: Tls) -> Iterator[str]:
         server.stop(0.0)
 
 
-def answers(address: str, tls: Tls | None) -> bool:
+def is_responding(address: str, tls: Tls | None) -> bool:
     with open_channel(address, tls) as channel:
         stub: Any = health_pb2_grpc.HealthStub(channel)
         try:
@@ -55,13 +55,13 @@ def test_clients_and_servers_each_trust_their_configured_ca(tmp_path: Path) -> N
     ours, others = Authority(tmp_path, "ours"), Authority(tmp_path, "others")
     server, client, stranger = ours.sign("server"), ours.sign("client"), others.sign("stranger")
     with serving(Tls(*server)) as address:
-        assert answers(address, Tls(ca=ours.cert))
-        assert not answers(address, Tls(ca=others.cert))
-        assert not answers(address, None)
+        assert is_responding(address, Tls(ca=ours.cert))
+        assert not is_responding(address, Tls(ca=others.cert))
+        assert not is_responding(address, None)
     with serving(Tls(*server, ca=ours.cert)) as address:
-        assert answers(address, Tls(*client, ca=ours.cert))
-        assert not answers(address, Tls(*stranger, ca=ours.cert))
-        assert not answers(address, Tls(ca=ours.cert))
+        assert is_responding(address, Tls(*client, ca=ours.cert))
+        assert not is_responding(address, Tls(*stranger, ca=ours.cert))
+        assert not is_responding(address, Tls(ca=ours.cert))
 
 
 def test_rotated_certificate_and_key_are_used_once_they_match(tmp_path: Path) -> None:
@@ -70,28 +70,28 @@ def test_rotated_certificate_and_key_are_used_once_they_match(tmp_path: Path) ->
     with serving(Tls(cert, key)) as address:
         renewed_cert, renewed_key = new.sign("renewed")
         renewed_cert.replace(cert)
-        assert answers(address, Tls(ca=old.cert))  # the new certificate with the old key
+        assert is_responding(address, Tls(ca=old.cert))  # the new certificate with the old key
         renewed_key.replace(key)
-        assert answers(address, Tls(ca=new.cert))
-        assert not answers(address, Tls(ca=old.cert))
+        assert is_responding(address, Tls(ca=new.cert))
+        assert not is_responding(address, Tls(ca=old.cert))
         cert.unlink()
-        assert answers(address, Tls(ca=new.cert))
+        assert is_responding(address, Tls(ca=new.cert))
 
 
 def test_job_reaches_its_own_servers_regardless_of_host_name(tmp_path: Path) -> None:
     server = Authority(tmp_path).sign("server", host="*.ranker.example")
     for tls in (Tls(*server), Tls(*server, ca=server[0])):
         with serving(tls) as address:
-            assert answers(address, to_own_server(tls))
-    assert to_own_server(None) is None
+            assert is_responding(address, internal_client_tls(tls))
+    assert internal_client_tls(None) is None
 
 
 def test_processes_of_a_job_trust_only_each_other(tmp_path: Path) -> None:
-    ours, others = (make_shared(SystemClock().now_us()) for _ in range(2))
+    ours, others = (make_job_certificate(SystemClock().now_us()) for _ in range(2))
     with serving(ours) as address:
-        assert answers(address, ours)
-        assert not answers(address, others)
-        assert not answers(address, Tls(ca=ours.ca, server_name=ours.server_name))
+        assert is_responding(address, ours)
+        assert not is_responding(address, others)
+        assert not is_responding(address, Tls(ca=ours.ca, server_name=ours.server_name))
 
 
 def test_incomplete_certificate_pair_and_missing_files_are_errors(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ def test_incomplete_certificate_pair_and_missing_files_are_errors(tmp_path: Path
     absent = tmp_path / "absent.pem"
     for use in (
         lambda: server_credentials(Tls(absent, absent)),
-        lambda: to_own_server(Tls(absent, absent)),
+        lambda: internal_client_tls(Tls(absent, absent)),
     ):
         with pytest.raises(SpecError, match=r"cannot read .*absent\.pem"):
             use()

@@ -9,7 +9,7 @@ import pytest
 from trilith.base.clock import ManualClock
 from trilith.base.errors import SpecError
 from trilith.base.rpc.metadata import bearer_token
-from trilith.base.rpc.tokens import ClientToken, Tokens, TokenSource, first_of
+from trilith.base.rpc.tokens import ClientToken, TokenChecker, TokenSource, pick_internal_token
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -20,11 +20,11 @@ ONE, TWO = "the-first-token", "the-second-token"
 def test_only_callers_with_a_valid_token_are_admitted(tmp_path: Path) -> None:
     file = tmp_path / "tokens"
     file.write_text(f"{TWO}\n\n", encoding="utf-8")
-    tokens = Tokens([TokenSource(ONE), TokenSource(file=file)], ManualClock())
-    assert tokens.rejection(ONE.encode()) is None
-    assert tokens.rejection(TWO.encode()) is None
+    tokens = TokenChecker([TokenSource(ONE), TokenSource(file=file)], ManualClock())
+    assert tokens.rejection_reason(ONE.encode()) is None
+    assert tokens.rejection_reason(TWO.encode()) is None
     for said, why in ((b"", "none was sent"), (b"the-", "wrong"), (f"{TWO}\n".encode(), "wrong")):
-        rejection = tokens.rejection(said)
+        rejection = tokens.rejection_reason(said)
         assert rejection is not None
         assert why in rejection.why
         assert rejection.retry_after_s is None
@@ -32,32 +32,32 @@ def test_only_callers_with_a_valid_token_are_admitted(tmp_path: Path) -> None:
 
 def test_each_token_is_rate_limited_independently() -> None:
     clock = ManualClock()
-    tokens = Tokens([TokenSource(ONE, calls_per_s=10.0), TokenSource(TWO)], clock)
+    tokens = TokenChecker([TokenSource(ONE, calls_per_s=10.0), TokenSource(TWO)], clock)
     made = 0
     for _ in range(1_000):
-        made += tokens.rejection(ONE.encode()) is None
-        assert tokens.rejection(TWO.encode()) is None
+        made += tokens.rejection_reason(ONE.encode()) is None
+        assert tokens.rejection_reason(TWO.encode()) is None
         clock.advance_s(0.01)
     assert made == 10 + 10 * 10 - 1
-    rejection = next(filter(None, (tokens.rejection(ONE.encode()) for _ in range(20))))
+    rejection = next(filter(None, (tokens.rejection_reason(ONE.encode()) for _ in range(20))))
     assert rejection.retry_after_s is not None
     clock.advance_s(rejection.retry_after_s)
-    assert tokens.rejection(ONE.encode()) is None
+    assert tokens.rejection_reason(ONE.encode()) is None
 
 
 def test_low_rate_limit_admits_the_first_call() -> None:
     clock = ManualClock()
-    tokens = Tokens([TokenSource(ONE, calls_per_s=0.1)], clock)
-    assert tokens.rejection(ONE.encode()) is None
-    assert tokens.rejection(ONE.encode()) is not None
+    tokens = TokenChecker([TokenSource(ONE, calls_per_s=0.1)], clock)
+    assert tokens.rejection_reason(ONE.encode()) is None
+    assert tokens.rejection_reason(ONE.encode()) is not None
     clock.advance_s(10.0)
-    assert tokens.rejection(ONE.encode()) is None
+    assert tokens.rejection_reason(ONE.encode()) is None
 
 
 def test_replaced_token_file_is_reloaded(tmp_path: Path) -> None:
     clock, file = ManualClock(), tmp_path / "tokens"
     file.write_text(ONE, encoding="utf-8")
-    tokens, own = Tokens([TokenSource(file=file)], clock), ClientToken(file)
+    tokens, own = TokenChecker([TokenSource(file=file)], clock), ClientToken(file)
 
     def replace(text: str) -> None:
         (tmp_path / "new").write_text(text, encoding="utf-8")
@@ -65,19 +65,19 @@ def test_replaced_token_file_is_reloaded(tmp_path: Path) -> None:
         clock.advance_s(10.0)
 
     replace(f"{TWO}\n{ONE}")
-    assert tokens.rejection(ONE.encode()) is None
-    assert tokens.rejection(TWO.encode()) is None
+    assert tokens.rejection_reason(ONE.encode()) is None
+    assert tokens.rejection_reason(TWO.encode()) is None
     assert own.metadata == (("authorization", f"Bearer {TWO}"),)
     replace(TWO)
-    assert tokens.rejection(ONE.encode()) is not None
+    assert tokens.rejection_reason(ONE.encode()) is not None
     # What cannot be right changes nothing.
     for text in ("", "short", "has a space in it"):
         replace(text)
-        assert tokens.rejection(TWO.encode()) is None
+        assert tokens.rejection_reason(TWO.encode()) is None
         assert own.metadata == (("authorization", f"Bearer {TWO}"),)
     file.unlink()
     clock.advance_s(10.0)
-    assert tokens.rejection(TWO.encode()) is None
+    assert tokens.rejection_reason(TWO.encode()) is None
 
 
 def test_invalid_token_is_rejected_without_being_printed(tmp_path: Path) -> None:
@@ -87,14 +87,17 @@ def test_invalid_token_is_rejected_without_being_printed(tmp_path: Path) -> None
             TokenSource(text)
         file.write_text(f"{ONE}\n{text or 'x'}\n", encoding="utf-8")
         with pytest.raises(SpecError, match=f"{file}.*8 or more") as unread:
-            Tokens([TokenSource(file=file)], ManualClock())
+            TokenChecker([TokenSource(file=file)], ManualClock())
         assert "geh" not in f"{rejected.value}{unread.value}"
     assert ONE not in repr(TokenSource(ONE))
 
 
 def test_internal_processes_use_a_token_without_a_rate_limit(tmp_path: Path) -> None:
-    assert first_of([]) is None
-    assert first_of([TokenSource(ONE, calls_per_s=1.0), TokenSource(file=tmp_path)]) == tmp_path
+    assert pick_internal_token([]) is None
+    assert (
+        pick_internal_token([TokenSource(ONE, calls_per_s=1.0), TokenSource(file=tmp_path)])
+        == tmp_path
+    )
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ import random
 import pytest
 from google.protobuf.message import DecodeError
 
-from tests.faults.mutations import bytes_changed
+from tests.faults.mutations import mutate_bytes
 from tests.seeds import seed_of
-from trilith.base.rpc.undecodable import broken_field
+from trilith.base.rpc.undecodable import find_invalid_field
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.requests import packed_request
 
@@ -38,7 +38,7 @@ REQUEST = packed_request({"user": 1, "country": "SE"}, {"item": [1, 2], "price":
 def test_first_invalid_field_is_reported(data: bytes, said: str) -> None:
     with pytest.raises(DecodeError):
         pb.PredictRequest.FromString(data)
-    assert (broken_field(data, KIND) or "").startswith(said)
+    assert (find_invalid_field(data, KIND) or "").startswith(said)
 
 
 def test_decodable_message_has_no_invalid_field() -> None:
@@ -48,8 +48,8 @@ def test_decodable_message_has_no_invalid_field() -> None:
     whole = REQUEST.SerializeToString()
     named = rejected = 0
     for _ in range(2_000):
-        data = bytes_changed(whole, rng)
-        where = broken_field(data, KIND)
+        data = mutate_bytes(whole, rng)
+        where = find_invalid_field(data, KIND)
         try:
             pb.PredictRequest.FromString(data)
         except DecodeError:
@@ -61,5 +61,5 @@ def test_decodable_message_has_no_invalid_field() -> None:
 
 
 def test_long_request_is_scanned_only_up_to_a_limit() -> None:
-    assert broken_field(b"\x0a\x00" * 500 + b"\xff", KIND) is None
-    assert broken_field(b"\x0a\x00" * 499 + b"\xff", KIND) is not None
+    assert find_invalid_field(b"\x0a\x00" * 500 + b"\xff", KIND) is None
+    assert find_invalid_field(b"\x0a\x00" * 499 + b"\xff", KIND) is not None

@@ -179,9 +179,9 @@ def test_skipped_event_times_are_interpreted_as_utc(server: AdminServer, job: Re
 def test_additional_partitions_are_shown_under_their_log_name() -> None:
     one, two, first = (f"{name}@0123456789ab" for name in ("1", "2", "examples"))
     positions = {one: 5, two: 6, first: 4}
-    assert screen.positions(positions) == "examples at 4, examples/1 at 5, examples/2 at 6"
-    assert screen.skips({two: ((1, 3),)}, positions) == "examples/2:1-3"
-    assert screen.positions({"clicks/0": 1, "clicks/1": 2}) == "clicks/0 at 1, clicks/1 at 2"
+    assert screen.format_positions(positions) == "examples at 4, examples/1 at 5, examples/2 at 6"
+    assert screen.format_skips({two: ((1, 3),)}, positions) == "examples/2:1-3"
+    assert screen.format_positions({"clicks/0": 1, "clicks/1": 2}) == "clicks/0 at 1, clicks/1 at 2"
 
 
 def test_rollback_requires_a_skip_range(server: AdminServer) -> None:

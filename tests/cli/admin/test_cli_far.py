@@ -16,7 +16,7 @@ from tests.cluster.admin.job import TOKEN
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenSource
 from trilith.cli.admin import progress as progress_module
-from trilith.cli.admin.progress import progress
+from trilith.cli.admin.progress import show_progress
 from trilith.cluster.admin.server import AdminServer
 from trilith.job.schema.operator_sections import AdminSection
 
@@ -74,13 +74,13 @@ def test_command_times_out_on_an_unresponsive_store(
 def test_nested_progress_sets_the_text_of_the_outer_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    with progress("outer") as outer:
-        with progress("inner") as inner:
+    with show_progress("outer") as outer:
+        with show_progress("inner") as inner:
             assert inner is outer
             assert outer.what == "inner"
             inner("inner, half")
         assert outer.what == "outer"
-    with progress("another") as other:
+    with show_progress("another") as other:
         assert other is not outer
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.cli.admin.commands import heavy_imports, run
 from tests.cluster.admin.stores import SmallJob, make_store
-from tests.ports import rejecting
+from tests.ports import refusing_address
 from trilith.base.clock import ManualClock
 from trilith.cluster.admin.offline import OfflineStore
 
@@ -101,8 +101,8 @@ def test_command_reports_that_it_needs_a_running_job(tmp_path: Path, command: li
 def test_command_waits_for_the_next_coordinator(
     server: AdminServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    SmallJob(tmp_path, admin=rejecting(), dead=True, on_cluster=True)
-    look, seen, successors = OfflineStore.succession, list[str | None](), list[SmallJob]()
+    SmallJob(tmp_path, admin=refusing_address(), dead=True, on_cluster=True)
+    look, seen, successors = OfflineStore.restart_message, list[str | None](), list[SmallJob]()
 
     def look_and_take_over(store: OfflineStore) -> str | None:
         seen.append(look(store))
@@ -112,7 +112,7 @@ def test_command_waits_for_the_next_coordinator(
             successors[0].lease.renew(admin=server.address)
         return seen[-1]
 
-    monkeypatch.setattr(OfflineStore, "succession", look_and_take_over)
+    monkeypatch.setattr(OfflineStore, "restart_message", look_and_take_over)
     result = run("status", "-t", tmp_path)
     assert result.exit_code == 0, result.output
     assert "clicks  training" in result.output
@@ -125,7 +125,7 @@ def test_command_waits_for_the_next_coordinator(
 def test_wait_for_a_replacement_coordinator_respects_the_timeout(
     tmp_path: Path,
 ) -> None:
-    SmallJob(tmp_path, admin=rejecting(), dead=True, on_cluster=True)
+    SmallJob(tmp_path, admin=refusing_address(), dead=True, on_cluster=True)
     result = run("status", "-t", tmp_path, "--timeout", 0.01)
     assert result.exit_code == 3
     assert (
@@ -136,18 +136,18 @@ def test_wait_for_a_replacement_coordinator_respects_the_timeout(
 
 def test_command_does_not_wait_if_no_successor_is_expected(tmp_path: Path) -> None:
     """A job of one process that died, one of a cluster that ended in order, and one that has been dead for long."""
-    store = OfflineStore.at(str(tmp_path))
-    assert store.succession() is None
-    SmallJob(tmp_path, admin=rejecting(), dead=True)
-    assert store.succession() is None
-    ended = SmallJob(tmp_path, admin=rejecting(), on_cluster=True)
-    assert store.succession() is None  # it runs
+    store = OfflineStore.open(str(tmp_path))
+    assert store.restart_message() is None
+    SmallJob(tmp_path, admin=refusing_address(), dead=True)
+    assert store.restart_message() is None
+    ended = SmallJob(tmp_path, admin=refusing_address(), on_cluster=True)
+    assert store.restart_message() is None  # it runs
     ended.close()
-    assert store.succession() is None
-    SmallJob(tmp_path, admin=rejecting(), dead=True, on_cluster=True)
-    assert store.succession() is not None
+    assert store.restart_message() is None
+    SmallJob(tmp_path, admin=refusing_address(), dead=True, on_cluster=True)
+    assert store.restart_message() is not None
     later = ManualClock(store.clock.now_us() + 61_000_000)
-    assert replace(store, clock=later).succession() is None
+    assert replace(store, clock=later).restart_message() is None
 
 
 def test_folder_that_is_not_a_store_is_reported(tmp_path: Path) -> None:

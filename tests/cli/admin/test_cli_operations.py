@@ -15,7 +15,7 @@ from tests.cli.admin.commands import run
 from tests.cluster.admin.job import DEADLINE_S, OPERATION, STATUS, RecordingJob
 from tests.conditions import until
 from trilith.base.errors import JobBusyError, OperationCancelledError
-from trilith.cli.admin.long_operations import operate
+from trilith.cli.admin.long_operations import run_operation
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.server import AdminServer
 
@@ -53,7 +53,7 @@ def waiting() -> Iterator[tuple[WaitingJob, AdminServer]]:
 
 
 @contextmanager
-def interrupted(job: RecordingJob) -> Iterator[None]:
+def ctrl_c_during_operation(job: RecordingJob) -> Iterator[None]:
     """Somebody presses Ctrl-C once the operation is under way."""
     main = threading.get_ident()
 
@@ -79,7 +79,7 @@ def test_ctrl_c_without_a_terminal_leaves_the_operation_running(
     waiting: tuple[WaitingJob, AdminServer],
 ) -> None:
     job, server = waiting
-    with interrupted(job):
+    with ctrl_c_during_operation(job):
         result = run(*RESHARD, server.address)
     assert result.exit_code == 130
     assert "reshard to 3 is still running" in result.stderr
@@ -93,7 +93,7 @@ def test_ctrl_c_in_a_terminal_prompts_to_cancel_the_operation(
 ) -> None:
     monkeypatch.setattr("trilith.cli.admin.long_operations.is_interactive", lambda: True)
     job, server = waiting
-    with interrupted(job):
+    with ctrl_c_during_operation(job):
         result = run(*RESHARD, server.address, says=says)
     assert "Cancel reshard to 3?" in result.stderr
     is_cancelled = says == "y\n"
@@ -115,7 +115,7 @@ def test_progress_shows_why_the_operation_is_waiting(
         until(lambda: reported, "it is told")
 
     with AdminClient(server.address, timeout_s=DEADLINE_S) as client:
-        operate(client, "reshard to 3", "resharding to 3 shards", do)
+        run_operation(client, "reshard to 3", "resharding to 3 shards", do)
     assert reported[0] == f"resharding to 3 shards: waiting for {OPERATION.waits_for}"
 
 
@@ -136,7 +136,7 @@ def test_progress_reports_an_unresponsive_job(
 
     try:
         with AdminClient(server.address) as client:
-            operate(client, "failover of shard 1", "replacing shard 1", do)
+            run_operation(client, "failover of shard 1", "replacing shard 1", do)
     finally:
         hangs.set()
     assert reported[0] == "replacing shard 1: the job is not responding"
@@ -148,7 +148,7 @@ def test_every_waiting_command_explains_how_to_cancel(
 ) -> None:
     job.gate = threading.Event()
     try:
-        with interrupted(job):
+        with ctrl_c_during_operation(job):
             result = run(name, "--yes", "-t", server.address)
     finally:
         job.gate.set()

@@ -12,7 +12,7 @@ from tests.cli.admin.commands import run
 from tests.cluster.admin.job import STATUS
 from trilith.base import section
 from trilith.cli.admin import screen
-from trilith.cli.admin.options import seconds_of, size_of
+from trilith.cli.admin.options import parse_seconds, parse_size_option
 
 if TYPE_CHECKING:
     from tests.cluster.admin.job import RecordingJob
@@ -45,35 +45,35 @@ def test_the_metrics_of_status_fit_a_small_terminal(
 def test_many_partitions_are_summarized_as_a_total(server: AdminServer, job: RecordingJob) -> None:
     shown = run("list", "-t", server.address).output
     assert "clicks/0 at 3,000" in shown
-    assert screen.positions({"a.csv@0123456789ab+12": 1_000}) == "a.csv at 1,000"
-    assert screen.positions({"a": 1, "b": 2, "c": 3, "d": 4}) == "10 records of 4 partitions"
-    assert screen.positions({}) == "–"
+    assert screen.format_positions({"a.csv@0123456789ab+12": 1_000}) == "a.csv at 1,000"
+    assert screen.format_positions({"a": 1, "b": 2, "c": 3, "d": 4}) == "10 records of 4 partitions"
+    assert screen.format_positions({}) == "–"
 
 
 @pytest.mark.parametrize(
     "text", ["0", "1", "512B", "500MB", "20GiB", "1.5 TiB", "2KB", "3KiB", "7TB"]
 )
 def test_a_size_is_read_as_in_a_job_file(text: str) -> None:
-    assert size_of(text) == section.size_of(int(text) if text.isdigit() else text)
+    assert parse_size_option(text) == section.to_bytes(int(text) if text.isdigit() else text)
 
 
 @pytest.mark.parametrize("text", ["30", "1.5", "90s", "250ms", "5m", "1h30m", "7d", "2w", "1h 5m"])
 def test_a_duration_is_read_as_in_a_job_file(text: str) -> None:
     plain = text.replace(".", "").isdigit()
-    assert seconds_of(text) == section.duration_of(float(text) if plain else text)
+    assert parse_seconds(text) == section.to_seconds(float(text) if plain else text)
 
 
 @pytest.mark.parametrize("text", ["", "GiB", "-1", "20 giB", "20iB", "1e9", "20GiBs", "٣"])
 def test_invalid_size_exits_with_code_2(server: AdminServer, text: str) -> None:
     with pytest.raises(typer.BadParameter):
-        size_of(text)
+        parse_size_option(text)
     assert run("prune", f"--keep-bytes={text}", "-t", server.address).exit_code == 2
 
 
 @pytest.mark.parametrize("text", ["", "h", "-1", "1y", "h1", "1h2", "1,5h", "٣s"])
 def test_invalid_duration_exits_with_code_2(server: AdminServer, text: str) -> None:
     with pytest.raises(typer.BadParameter):
-        seconds_of(text)
+        parse_seconds(text)
     assert run("prune", f"--keep-age={text}", "-t", server.address).exit_code == 2
 
 

@@ -14,8 +14,8 @@ import pytest
 
 from tests.cli.admin.commands import as_json, run
 from tests.cluster.admin.job import BARE, CHECKPOINTS, DEADLINE_S, FID, STATUS, TABLES, RecordingJob
-from trilith.cli.admin.inspection import fid_of
-from trilith.model.fids import fid
+from trilith.cli.admin.inspection import parse_fid
+from trilith.model.fids import make_fid
 
 if TYPE_CHECKING:
     from trilith.cluster.admin.server import AdminServer
@@ -137,7 +137,7 @@ def test_invalid_fid_exits_with_code_2(server: AdminServer, text: str) -> None:
 
 @pytest.mark.parametrize("value", ["0", "-1", "012", "Drama", "é:1", "", str(1 << 48), "9" * 5_000])
 def test_value_maps_to_the_same_fid_as_in_training(value: str) -> None:
-    assert fid_of(f"3:{value}") == fid(3, value)
+    assert parse_fid(f"3:{value}") == make_fid(3, value)
 
 
 def test_inspect_slot(server: AdminServer, job: RecordingJob) -> None:

@@ -204,7 +204,7 @@ def test_the_store_of_a_running_job_is_read_in_this_process(
 @pytest.mark.system
 def test_a_store_can_be_read_while_a_job_without_an_admin_service_runs(tmp_path: Path) -> None:
     writer = SmallJob(tmp_path)
-    writer.epoch()
+    writer.train_and_checkpoint()
     assert run("list", "-t", tmp_path).exit_code == 0
     assert run("verify", "-t", tmp_path).exit_code == 0
     assert run("inspect", "slot", 1, "-t", tmp_path).exit_code == 0

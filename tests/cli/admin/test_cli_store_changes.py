@@ -10,7 +10,7 @@ import pytest
 
 from tests.cli.admin.commands import run
 from tests.cluster.admin.stores import make_store
-from tests.ps.store.models import pulled, rows_of, specs
+from tests.ps.store.models import pull_all, rows_of, specs
 from trilith.base.clock import SystemClock
 from trilith.base.errors import StoreUnavailableError
 from trilith.cluster.admin.offline import changes
@@ -48,7 +48,7 @@ def test_reshard_makes_a_checkpoint_of_the_same_model(tmp_path: Path) -> None:
     two = restore_shards(location, manifests[-1], specs(2))
     three = restore_shards(location, made, specs(3))
     assert rows_of(three) == rows_of(two)
-    assert pulled(three) == pulled(two)
+    assert pull_all(three) == pull_all(two)
     assert run("verify", "-t", tmp_path).exit_code == 0
     again = json.loads(run("reshard", "--shards", 2, "--yes", "--json", "-t", tmp_path).stdout)
     assert (again["shards_before"], again["epoch"], again["generation"]) == (3, 5, 3)
@@ -95,7 +95,7 @@ def test_prune_deletes_nothing_of_a_running_job_if_taking_the_lease_fails(
     def time_out(*_: object, **__: object) -> None:
         raise StoreUnavailableError("no response")
 
-    with changes.store_lease(location, "job", above=0):
+    with changes.hold_lease(location, "job", above=0):
         monkeypatch.setattr(changes, "acquire_lease", time_out)
         with pytest.raises(StoreUnavailableError):
             changes.prune(location, KeepSection(2), dry_run=False, clock=SystemClock())

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from trilith.cli.terminal.standard_streams import without_secrets
+from trilith.cli.terminal.standard_streams import mask_secrets
 
 ROOT = Path(__file__).parents[3]
 _SHOW = """
@@ -22,12 +22,12 @@ run_command(lambda: print(Path("/proc/self/cmdline").read_bytes().replace(b"\\0"
 def test_tokens_and_credentials_are_hidden() -> None:
     secret = ["--token", "hunter2", "--token=hunter2", "-t", "s3://a:hunter2@b/c"]
     secret += ["--store=https://h/x?sig=hunter2"]
-    assert without_secrets(["ps-admin", "status", *secret]) == [
+    assert mask_secrets(["ps-admin", "status", *secret]) == [
         *("ps-admin", "status", "--token", "***", "--token=***", "-t", "s3://***@b/c"),
         "--store=https://h/x?sig=***",
     ]
     plain = ["trilith", "train", "job.yaml", "--store", "runs/a=b", "--quiet"]
-    assert without_secrets(plain) == plain
+    assert mask_secrets(plain) == plain
 
 
 @pytest.mark.system

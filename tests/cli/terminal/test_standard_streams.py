@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, cast
 import pytest
 
 from tests.e2e.jobs import write_job
-from tests.e2e.processes import ROOT, begin, begin_over
+from tests.e2e.processes import ROOT, start_command, start_with_descriptors
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -32,11 +32,13 @@ _DEADLINE_S = 120.0
 def train(folder: Path, out: int | None, err: int | None) -> int:
     """Train a job over these descriptors; its exit code. The outcome is in outcome.json."""
     job = write_job(folder, source={"format": "synthetic", "records": RECORDS})
-    process = begin_over((0, out, err), TRILITH, "train", job, "--json", folder / "outcome.json")
-    return ended(process)
+    process = start_with_descriptors(
+        (0, out, err), TRILITH, "train", job, "--json", folder / "outcome.json"
+    )
+    return wait_for_exit(process)
 
 
-def ended(process: BaseProcess) -> int:
+def wait_for_exit(process: BaseProcess) -> int:
     """The exit code of a command."""
     process.join(_DEADLINE_S)
     process.kill()
@@ -44,7 +46,7 @@ def ended(process: BaseProcess) -> int:
     return process.exitcode
 
 
-def learned(folder: Path) -> int:
+def trained_examples(folder: Path) -> int:
     found: int = json.loads((folder / "outcome.json").read_text())["examples"]
     return found
 
@@ -69,7 +71,7 @@ def test_full_disk_on_the_output_stream_loses_only_the_output(
     errors = text_in(said)
     assert errors.endswith("cannot write to standard output: No space left on device\n")
     assert "Traceback" not in errors
-    assert learned(tmp_path) == RECORDS
+    assert trained_examples(tmp_path) == RECORDS
 
 
 def test_unwritable_metrics_give_a_one_line_error_after_training(
@@ -87,7 +89,7 @@ def test_closed_descriptor_loses_only_the_output(
     tmp_path: Path, said: IO[str], closed: str
 ) -> None:
     out, err = (None if closed == stream else said.fileno() for stream in ("output", "error"))
-    assert (train(tmp_path, out, err), learned(tmp_path)) == (0, RECORDS), text_in(said)
+    assert (train(tmp_path, out, err), trained_examples(tmp_path)) == (0, RECORDS), text_in(said)
 
 
 def test_training_completes_with_all_standard_streams_closed(tmp_path: Path) -> None:
@@ -98,20 +100,20 @@ def test_training_completes_with_all_standard_streams_closed(tmp_path: Path) -> 
     done = subprocess.run(
         ["sh", "-c", shell, sys.executable, *command], cwd=ROOT, check=False, timeout=_DEADLINE_S
     )
-    assert (done.returncode, learned(tmp_path)) == (0, RECORDS)
+    assert (done.returncode, trained_examples(tmp_path)) == (0, RECORDS)
 
 
 def test_broken_pipe_does_not_stop_training(tmp_path: Path) -> None:
     job = write_job(tmp_path, source={"format": "synthetic", "records": RECORDS})
     reader, writer = os.pipe()
-    process = begin_over(
+    process = start_with_descriptors(
         (0, writer, writer), TRILITH, "train", job, "--json", tmp_path / "outcome.json"
     )
     os.close(writer)
     with os.fdopen(reader) as text:
         text.readline()
-    assert ended(process) == 0
-    assert learned(tmp_path) == RECORDS
+    assert wait_for_exit(process) == 0
+    assert trained_examples(tmp_path) == RECORDS
 
 
 @pytest.mark.parametrize(
@@ -134,13 +136,13 @@ def test_ascii_terminal_gets_only_ascii_characters(
     module, *arguments = (places.get(word, word) for word in command)
     reader, writer = pty.openpty() if on_terminal else os.pipe()
     terminal = {"PYTHONIOENCODING": "ascii", "TERM": "vt100", "COLUMNS": "200"}
-    process = begin_over((0, writer, writer), module, *arguments, **terminal)
+    process = start_with_descriptors((0, writer, writer), module, *arguments, **terminal)
     os.close(writer)
     output = b""
     while piece := _read(reader):
         output += piece
     os.close(reader)
-    assert ended(process) == 0, output.decode(errors="replace")
+    assert wait_for_exit(process) == 0, output.decode(errors="replace")
     text = output.decode("ascii")
     assert "Traceback" not in text
     assert not re.search(r"\\[xu](?!e9)", text), text  # only names of the stream are escaped
@@ -151,7 +153,10 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with job.yaml and the store of its run."""
     folder: Path = tmp_path_factory.mktemp("ascii")
     job = write_job(folder, source={"format": "synthetic", "records": 2_000})
-    assert ended(begin(folder / "said", "train", job, "--store", folder / "store")) == 0
+    assert (
+        wait_for_exit(start_command(folder / "said", "train", job, "--store", folder / "store"))
+        == 0
+    )
     return folder
 
 

@@ -186,7 +186,7 @@ class RecordingJob:
     gate: threading.Event | None = None
     waiting: threading.Event = field(default_factory=threading.Event)
 
-    def _called(self, *call: Any) -> None:
+    def _record_call(self, *call: Any) -> None:
         self.calls.append(call)
         if self.fails is not None:
             raise self.fails
@@ -195,62 +195,62 @@ class RecordingJob:
             assert self.gate.wait(DEADLINE_S)
 
     def status(self) -> JobStatus:
-        self._called("status")
+        self._record_call("status")
         return self.state
 
     def tables(self) -> list[TableStatus]:
-        self._called("tables")
+        self._record_call("tables")
         return TABLES
 
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None
     ) -> list[InspectedRow]:
-        self._called("inspect_fid", fid, table, *([feature] if feature else []))
+        self._record_call("inspect_fid", fid, table, *([feature] if feature else []))
         return [ROW, ABSENT]
 
     def inspect_slot(
         self, slot: int | str, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
-        self._called("inspect_slot", slot, table, rows, order)
+        self._record_call("inspect_slot", slot, table, rows, order)
         return [SLOT, InspectedSlot("items", 3, "all", 0, None, None, ())]
 
     def checkpoints(self) -> list[Checkpoint]:
-        self._called("checkpoints")
+        self._record_call("checkpoints")
         return CHECKPOINTS
 
     def create_snapshot(self, name: str) -> Checkpoint:
-        self._called("create_snapshot", name)
+        self._record_call("create_snapshot", name)
         return replace(CHECKPOINTS[1], pinned_by=name)
 
     def prune(self, *, dry_run: bool) -> PruneReport:
-        self._called("prune", dry_run)
+        self._record_call("prune", dry_run)
         return PruneReport(dry_run, (1000, 1001), 44, 55_000, 3)
 
     def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
-        self._called("rollback", epoch, skips, dry_run)
+        self._record_call("rollback", epoch, skips, dry_run)
         again: Skips = {} if skips else {"clicks/0": ((100, 200), (300, 400))}
         return RollbackReport(dry_run, 1207, epoch, 1209, 4, POSITIONS, skips, 77, 8, 0.5, again)
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
-        self._called("reshard", shards, dry_run)
+        self._record_call("reshard", shards, dry_run)
         return ReshardReport(dry_run, 2, shards, 1209, 4, 141, 1.5)
 
     def scale(self, *, workers=None, replicas=None) -> ScaleReport:
-        self._called("scale", workers, replicas)
+        self._record_call("scale", workers, replicas)
         return ScaleReport(workers or 2, replicas or 1, 4)
 
     def failover(self, shard: int) -> FailoverReport:
-        self._called("failover", shard)
+        self._record_call("failover", shard)
         return FailoverReport(shard, "standby", 4, 1206, POSITIONS, 0.25)
 
     def pause(self, what: Pausable) -> None:
-        self._called("pause", what)
+        self._record_call("pause", what)
 
     def resume(self, what: Pausable) -> None:
-        self._called("resume", what)
+        self._record_call("resume", what)
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
-        self._called("expire", *(["dry"] if dry_run else []))
+        self._record_call("expire", *(["dry"] if dry_run else []))
         return {"users": 12, "items": 0}
 
     def cancel(self, name: str | None = None) -> Operation:
@@ -260,23 +260,23 @@ class RecordingJob:
         return OPERATION
 
     def models(self) -> list[ServedModel]:
-        self._called("models")
+        self._record_call("models")
         return MODELS
 
     def add_model(
         self, source: ModelSource, share: float, *, new_columns: bool
     ) -> list[ServedModel]:
-        self._called("add_model", source, share, new_columns)
+        self._record_call("add_model", source, share, new_columns)
         return MODELS
 
     def share_model(self, name: str, share: float) -> list[ServedModel]:
-        self._called("share_model", name, share)
+        self._record_call("share_model", name, share)
         return MODELS
 
     def remove_model(self, name: str) -> list[ServedModel]:
-        self._called("remove_model", name)
+        self._record_call("remove_model", name)
         return MODELS
 
     def promote(self, name: str, *, max_behind_s: float) -> list[ServedModel]:
-        self._called("promote", name, max_behind_s)
+        self._record_call("promote", name, max_behind_s)
         return MODELS

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from tests.ps.store.models import TABLES, commit, push, specs
 from trilith.base.clock import SystemClock
 from trilith.ps.shard.shard import Shard
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.manifest import ShardChain
@@ -36,7 +36,7 @@ class SmallJob:
     ) -> None:
         """dead: looks as if its process were gone. on_cluster: another one takes over from it then."""
         self.location = open_location(str(url))
-        holder = LeaseHolder.of_this_process("clicks", admin, is_replaced=on_cluster)
+        holder = LeaseHolder.for_this_process("clicks", admin, is_replaced=on_cluster)
         if dead:
             holder = replace(holder, started=holder.started + 1)
         if elsewhere:
@@ -48,11 +48,11 @@ class SmallJob:
             shard.promote(self.lease.fencing_token)
         chains = [ShardChain(number, None, ()) for number in range(shards)]
         self.writer = StoreWriter(
-            self.location, self.lease, "m", describe(wanted), chains, clock=SystemClock()
+            self.location, self.lease, "m", describe_model(wanted), chains, clock=SystemClock()
         )
         self.step = 0
 
-    def epoch(self, steps: int = 2) -> Manifest:
+    def train_and_checkpoint(self, steps: int = 2) -> Manifest:
         """Learn so many steps, seal, make a checkpoint."""
         for _ in range(steps):
             push(self.shards, self.step)
@@ -72,6 +72,6 @@ class SmallJob:
 def make_store(url: str | Path, epochs: int = 4, shards: int = 2) -> list[Manifest]:
     """A store of so many checkpoints, on which no job runs any more."""
     job = SmallJob(url, shards)
-    manifests = [job.epoch() for _ in range(epochs)]
+    manifests = [job.train_and_checkpoint() for _ in range(epochs)]
     job.close()
     return manifests

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.cluster.admin.job import DEADLINE_S, STATUS, TOKEN, RecordingJob
-from tests.ports import rejecting
+from tests.ports import refusing_address
 from tests.serving.world import make_world
 from trilith.base.rpc.tokens import TokenSource
 from trilith.cluster.admin.client import replicas_from_admin
@@ -64,7 +64,9 @@ def test_a_client_finds_the_job_at_any_of_several_addresses() -> None:
     job = Job()
     job.replicas = (ReplicaStatus("replica:8500", True, (1,), (1,), 1, None, None, None),)
     with AdminServer(job, AdminSection(tokens=(TokenSource(TOKEN),))) as admin:
-        targets = replicas_from_admin(f"{rejecting()}, {admin.address},{rejecting()}", TOKEN)
+        targets = replicas_from_admin(
+            f"{refusing_address()}, {admin.address},{refusing_address()}", TOKEN
+        )
         assert targets() == targets() == ("replica:8500",)
     with pytest.raises(AdminUnreachableError):
         targets()
@@ -77,4 +79,4 @@ def test_wrong_token_and_unreachable_job_are_errors() -> None:
     ):
         replicas_from_admin(admin.address, "another")()
     with pytest.raises(AdminUnreachableError, match="cannot reach the job"):
-        replicas_from_admin(rejecting(), TOKEN)()
+        replicas_from_admin(refusing_address(), TOKEN)()

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 import pytest
 
 from trilith.cluster.admin import admin_pb2 as pb
-from trilith.cluster.admin.messages import PAIRS, ReportCodec, message_of, report_of
+from trilith.cluster.admin.messages import PAIRS, ReportCodec, to_message, to_report
 from trilith.cluster.coordinator.reports import Problem
 
 
@@ -32,4 +32,4 @@ def test_field_without_a_protobuf_counterpart_is_rejected() -> None:
 
 def test_problem_round_trips_with_all_fields() -> None:
     problem = Problem("bad", "shard 1 is away", "look at its log", "shard", "ml-2 is down")
-    assert report_of(Problem, message_of(pb.Problem, problem)) == problem
+    assert to_report(Problem, to_message(pb.Problem, problem)) == problem

@@ -27,7 +27,7 @@ from tests.cluster.admin.job import (
     RecordingJob,
 )
 from tests.conditions import until
-from tests.ports import rejecting
+from tests.ports import refusing_address
 from trilith.base.errors import (
     CorruptFileError,
     IncompatibleModelError,
@@ -61,7 +61,7 @@ pytestmark = pytest.mark.system
 FACTS: dict[Any, Any] = {str: "with a rémedy", int: 7, float: 1.5, list[str]: ["one", "two"]}
 
 
-def example(kind: type[PsError]) -> PsError:
+def make_error(kind: type[PsError]) -> PsError:
     """An error of a class, with facts if it has any."""
     named = [base for base in kind.__mro__ if "__init__" in vars(base)]
     if named[0] is Exception:
@@ -81,7 +81,7 @@ def test_status_round_trips_with_all_fields(client: AdminClient, job: RecordingJ
 def test_admin_client_does_not_use_a_proxy(
     server: AdminServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("http_proxy", f"http://{rejecting()}")
+    monkeypatch.setenv("http_proxy", f"http://{refusing_address()}")
     monkeypatch.delenv("no_proxy", raising=False)
     with AdminClient(f"localhost:{server.port}", timeout_s=DEADLINE_S) as client:
         assert client.status() == STATUS
@@ -142,7 +142,7 @@ def test_every_response_and_argument_round_trips(client: AdminClient, job: Recor
 def test_job_error_is_reraised_in_the_client(
     client: AdminClient, job: RecordingJob, kind: type[PsError]
 ) -> None:
-    error = job.fails = example(kind)
+    error = job.fails = make_error(kind)
     with pytest.raises(PsError) as raised:
         client.expire()
     assert type(raised.value) is kind

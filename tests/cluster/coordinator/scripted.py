@@ -10,19 +10,19 @@ from unittest.mock import Mock
 import pytest
 
 from tests.simulation.threads import Event
-from trilith.cluster.coordinator.compatibility import Compatibility
+from trilith.cluster.coordinator.compatibility import CodeVersionCheck
 from trilith.cluster.coordinator.context import (
-    Barrier,
     CoordinatorContext,
     EpochSequence,
     Lifecycle,
+    PauseBarrier,
     Publishing,
     ShardLayout,
 )
 from trilith.cluster.coordinator.fanout import Fanout
-from trilith.cluster.coordinator.leaders import Leaders, ShardLeader
+from trilith.cluster.coordinator.leaders import LeaderRegistry, ShardLeader
 from trilith.cluster.coordinator.members import Members
-from trilith.cluster.coordinator.ownership import Ownership, Partitions
+from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.store import NoStore
 from trilith.job.schema.train_section import TrainSection
@@ -96,17 +96,17 @@ class Job:
             guard=None,
         )
         self.store, self.source = NoStore(), Source(names, is_live=is_live)
-        self.leaders, self.epochs = Leaders(1, shards), EpochSequence()
-        self.members, self.barrier, self.publishing = Members(clock), Barrier(), Publishing()
+        self.leaders, self.epochs = LeaderRegistry(1, shards), EpochSequence()
+        self.members, self.barrier, self.publishing = Members(clock), PauseBarrier(), Publishing()
         self.lifecycle, self.compatibility = (
             Lifecycle(self.notify),
-            Compatibility("code", self.notify),
+            CodeVersionCheck("code", self.notify),
         )
         self.fanout = self.saving = Fanout()
         self.layout = ShardLayout(
             tuple(SimpleNamespace(model="ctr", shard=shard) for shard in range(shards))
         )
-        self.ownership = Ownership(
+        self.ownership = PartitionOwnership(
             self.fleet,
             self.members,
             Partitions(self.source, self.notify),
@@ -125,11 +125,11 @@ class Job:
             shard, ShardLeader(Leader(shard, instance.name, 1), instance, instance.process)
         )
 
-    def beat(self, number=0, **fields):
+    def send_heartbeat(self, number=0, **fields):
         self.members.record(heartbeat(number, **fields))
 
     def assignment(self, worker):
-        return self.ownership.of(worker, self.processes[worker])
+        return self.ownership.assignment_for(worker, self.processes[worker])
 
 
 def heartbeat(number=0, **fields):
@@ -145,7 +145,7 @@ def hang(*_, **__):
     Event().wait()
 
 
-def seconds_of(scheduler, action):
+def virtual_duration_s(scheduler, action):
     """Run an action, and return its virtual duration for an approximate comparison."""
     began_s = scheduler.monotonic_s()
     action()

@@ -27,7 +27,7 @@ def test_supervision_threads_end_without_waiting_for_their_next_poll(
     coordinator = make_world().start()
     threads = [thread for thread in coordinator._threads if thread.name in {"supervise", "deal"}]
     assert [thread.is_alive() for thread in threads] == [True, True]
-    coordinator.abandon()
+    coordinator.simulate_crash()
     assert [thread.is_alive() for thread in threads] == [False, False]
 
 
@@ -82,8 +82,8 @@ def test_a_successor_adopts_the_running_leaders(make_world: Callable[..., World]
     world = make_world(standbys=1, workers=2)
     first = world.start()
     world.train_past(10)
-    processes = {shard: led.process for shard, led in first.job.leaders.all().items()}
+    processes = {shard: led.process for shard, led in first.job.leaders.by_shard().items()}
     second = world.replace_coordinator()
-    assert {shard: led.process for shard, led in second.job.leaders.all().items()} == processes
+    assert {shard: led.process for shard, led in second.job.leaders.by_shard().items()} == processes
     assert second.job.term > first.job.term
     world.finish_and_check()

@@ -104,8 +104,8 @@ def test_baseline_is_saved_every_minute_and_each_failure_is_reported_once(starte
         clock=SimpleNamespace(monotonic_s=lambda: now_s),
     )
     for now_s, saves in ((10.0, 1), (69.9, 1), (70.0, 2), (71.0, 2)):  # noqa: B007
-        guard._save()
+        guard._save_baseline()
         assert len(saved_s) == saves
     for store.is_full in (True, True, False, True):
-        guard._save(at_once=True)
+        guard._save_baseline(at_once=True)
     assert sum("cannot save the baseline" in message for message in world.messages) == 2

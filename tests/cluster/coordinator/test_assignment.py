@@ -8,14 +8,14 @@ from hypothesis import strategies as st
 
 from tests.cluster.coordinator.scripted import Job
 from trilith.base.clock import ManualClock
-from trilith.cluster.coordinator.ownership import assign
+from trilith.cluster.coordinator.ownership import assign_partitions
 
 PARTITIONS = st.sets(st.text("abc", min_size=1, max_size=3), max_size=20)
 WORKERS = st.sets(st.integers(0, 8), max_size=6)
 
 
 @st.composite
-def before(draw: st.DrawFn) -> dict[int, tuple[str, ...]]:
+def previous_assignments(draw: st.DrawFn) -> dict[int, tuple[str, ...]]:
     """Anything a worker may have had, in order or not."""
     known = sorted(draw(PARTITIONS))
     owners = draw(st.lists(st.integers(0, 8), min_size=len(known), max_size=len(known)))
@@ -25,29 +25,29 @@ def before(draw: st.DrawFn) -> dict[int, tuple[str, ...]]:
     return found
 
 
-@given(PARTITIONS, WORKERS, before())
+@given(PARTITIONS, WORKERS, previous_assignments())
 def test_every_partition_has_one_worker(
     partitions: set[str], workers: set[int], had: dict[int, tuple[str, ...]]
 ) -> None:
-    found = assign(partitions, workers, had)
+    found = assign_partitions(partitions, workers, had)
     assert set(found) == workers
     given_out = [partition for own in found.values() for partition in own]
     assert sorted(given_out) == (sorted(partitions) if workers else [])
 
 
-@given(PARTITIONS, WORKERS, before())
+@given(PARTITIONS, WORKERS, previous_assignments())
 def test_partition_counts_differ_by_at_most_one(
     partitions: set[str], workers: set[int], had: dict[int, tuple[str, ...]]
 ) -> None:
-    numbers = [len(own) for own in assign(partitions, workers, had).values()]
+    numbers = [len(own) for own in assign_partitions(partitions, workers, had).values()]
     assert not numbers or max(numbers) - min(numbers) <= 1
 
 
-@given(PARTITIONS, WORKERS, before())
+@given(PARTITIONS, WORKERS, previous_assignments())
 def test_rebalancing_moves_the_fewest_partitions(
     partitions: set[str], workers: set[int], had: dict[int, tuple[str, ...]]
 ) -> None:
-    found = assign(partitions, workers, had)
+    found = assign_partitions(partitions, workers, had)
     if not workers:
         return
     kept = sum(len(set(own) & set(had.get(worker, ()))) for worker, own in found.items())
@@ -57,24 +57,24 @@ def test_rebalancing_moves_the_fewest_partitions(
     assert kept == most
 
 
-@given(PARTITIONS, WORKERS, before())
+@given(PARTITIONS, WORKERS, previous_assignments())
 def test_reassignment_is_idempotent(
     partitions: set[str], workers: set[int], had: dict[int, tuple[str, ...]]
 ) -> None:
-    once = assign(partitions, workers, had)
-    assert assign(partitions, workers, once) == once
+    once = assign_partitions(partitions, workers, had)
+    assert assign_partitions(partitions, workers, once) == once
 
 
 def review(job, seconds=0.0):
     """Let time pass, record a heartbeat of each live worker, and return the workers that got new partitions."""
     job.clock.advance_s(seconds)
     for number, process in job.processes.items():
-        job.beat(number, process=process)
-    return job.ownership.review()
+        job.send_heartbeat(number, process=process)
+    return job.ownership.rebalance()
 
 
 def test_partitions_are_assigned_in_order_with_extras_to_the_first_workers():
-    assert assign("edcba", [1, 0], {}) == {0: ("a", "b", "c"), 1: ("d", "e")}
+    assert assign_partitions("edcba", [1, 0], {}) == {0: ("a", "b", "c"), 1: ("d", "e")}
 
 
 def test_the_first_assignment_waits_three_seconds_for_missing_workers():
@@ -114,7 +114,7 @@ def test_only_a_new_worker_with_all_partitions_continues_the_metrics():
             3,
             job.store.generation,
         )
-    assert job.ownership.of(0, "a") is None
+    assert job.ownership.assignment_for(0, "a") is None
 
 
 def test_sole_reader_is_reassigned_for_the_second_partition_not_the_fourth():
@@ -130,15 +130,19 @@ def test_dead_worker_loses_its_assignment_even_without_a_replacement():
     review(job)
     generation = job.store.generation
     job.processes.clear()
-    assert (review(job), job.ownership.owned(), job.store.generation) == ([], {}, generation)
+    assert (review(job), job.ownership.partition_owners(), job.store.generation) == (
+        [],
+        {},
+        generation,
+    )
 
 
 def test_a_worker_with_slow_heartbeats_may_miss_five_intervals():
     job = Job(ManualClock(), workers=200)
-    job.beat(0)
+    job.send_heartbeat(0)
     for second in range(1, 22):
         job.clock.advance_s(1.0)
-        assert job.ownership.live() == ({0: "first"} if second <= 20 else {})
+        assert job.ownership.live_workers() == ({0: "first"} if second <= 20 else {})
 
 
 def test_counts_of_a_revoked_assignment_are_ignored():
@@ -146,10 +150,10 @@ def test_counts_of_a_revoked_assignment_are_ignored():
     review(job)
     revoked = job.assignment(0).generation
     job.ownership.revoke({"p": ((1, 2),)}, None, uneven=frozenset({"gone"}))
-    job.beat(generation=revoked, examples=7)
-    assert (job.members.progress(), job.ownership.owned()) == ((0, 0), {})
+    job.send_heartbeat(generation=revoked, examples=7)
+    assert (job.members.progress(), job.ownership.partition_owners()) == ((0, 0), {})
     review(job)
     given = job.assignment(0)
     assert (given.partitions, given.skips) == (("gone", "p", "q"), {"p": ((1, 2),)})
-    job.beat(generation=given.generation, examples=3)
+    job.send_heartbeat(generation=given.generation, examples=3)
     assert job.members.progress() == (3, 0)

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.cluster.coordinator.scripted import Job, hang, seconds_of
+from tests.cluster.coordinator.scripted import Job, hang, virtual_duration_s
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.base.errors import (
     BlockGapError,
@@ -44,7 +44,7 @@ def store(tmp_path: Path, scheduler: Scheduler) -> Iterator[CheckpointStore]:
     opened = CheckpointStore(
         "job", StoreSection(str(tmp_path)), clock=scheduler, notify=print, successor=False
     )
-    opened.begin((ShardSpec("m", ()),), (ShardChain(0, None, ()),), None)
+    opened.start_writer((ShardSpec("m", ()),), (ShardChain(0, None, ()),), None)
     yield opened
     opened.close()
 
@@ -52,7 +52,7 @@ def store(tmp_path: Path, scheduler: Scheduler) -> Iterator[CheckpointStore]:
 def test_an_unresponsive_store_is_failing_and_reports_for_how_long(
     store: CheckpointStore, scheduler: Scheduler
 ) -> None:
-    with store.attempt():
+    with store.timed_call():
         scheduler.sleep(9.0)
         assert (store.status().state, store.status().last_error) == ("ok", None)
         scheduler.sleep(17.0)
@@ -73,7 +73,7 @@ def test_a_store_that_hangs_between_checkpoints_is_failing(
 
     with monkeypatch.context() as patch:
         patch.setattr(StoreLease, "check", hang)
-        store.check()
+        store.renew_lease()
     assert states == ["failing"]
     assert store.status().state == "ok"
 
@@ -85,7 +85,7 @@ class Saving:
         self.suspected, self.restored = [], []
         chains = [ShardChain(shard, None, (), stood or {}) for shard in range(job.shards)]
         self.store = Mock(
-            is_in_doubt=False, attempt=nullcontext, chains=chains, commit=lambda written: written
+            is_in_doubt=False, timed_call=nullcontext, chains=chains, commit=lambda written: written
         )
         job.store.checkpoints = lambda _: self.store
         self.ports = [instances[0].port for instances in job.instances]
@@ -115,10 +115,10 @@ def test_checkpoint_waits_briefly_for_the_counts_of_live_workers(
     scheduler, workers, saved, stood, counted, seconds
 ):
     job = Job(scheduler, workers=workers)
-    job.ownership.owned = lambda: {"p": 0, "of a dead worker": 1}
-    job.beat(generation=1, counted=counted)
+    job.ownership.partition_owners = lambda: {"p": 0, "of a dead worker": 1}
+    job.send_heartbeat(generation=1, counted=counted)
     checkpoints = Saving(job, saved, stood).checkpoints
-    assert seconds_of(scheduler, checkpoints.commit) == seconds
+    assert virtual_duration_s(scheduler, checkpoints.commit) == seconds
     assert checkpoints.state_request == (seconds > 0)
 
 
@@ -137,9 +137,9 @@ def test_checkpoint_is_taken_between_batches_unless_pausing_times_out(
 ):
     job = Job(scheduler, workers=1)
     job.fleet.stops_at_checkpoints, job.processes[0] = True, process
-    job.beat(responded=responded)
+    job.send_heartbeat(responded=responded)
     saving = Saving(job)
-    assert seconds_of(scheduler, saving.checkpoints.commit) == (0 if is_cut else 10)
+    assert virtual_duration_s(scheduler, saving.checkpoints.commit) == (0 if is_cut else 10)
     [port] = saving.ports
     assert (port.cut.called, port.save.call_args.args[2]) == (is_cut, 1 if is_cut else None)
     assert not saving.checkpoints.is_cutting
@@ -149,7 +149,10 @@ def test_checkpoint_is_taken_between_batches_unless_pausing_times_out(
 def test_hung_shard_is_suspected_and_excluded_from_the_checkpoint(scheduler, call, seconds):
     saving, written = Saving(Job(scheduler, shards=2)), []
     getattr(saving.ports[0], call).side_effect = hang
-    assert seconds_of(scheduler, lambda: written.append(saving.checkpoints.commit())) == seconds
+    assert (
+        virtual_duration_s(scheduler, lambda: written.append(saving.checkpoints.commit()))
+        == seconds
+    )
     assert (saving.suspected, list(written[0].headers), written[0].n_bytes) == ([0], [1], 10)
 
 
@@ -203,10 +206,10 @@ def test_full_checkpoint_needs_the_same_leaders_until_its_commit(scheduler):
     assert checkpoints.commit(is_wanted=lambda: False) is None
     with pytest.raises(ShardUnavailableError, match="shard 1"):
         checkpoints.commit(whole=True, is_wanted=lambda: job.lead(1) or True)
-    job.members.wait_counted = lambda *_: job.lead(1) or True
+    job.members.wait_for_metrics = lambda *_: job.lead(1) or True
     with pytest.raises(ShardUnavailableError, match="shard 1"):
         checkpoints.commit_all()
-    job.leaders.vacate(1)
+    job.leaders.remove_leader(1)
     with pytest.raises(ShardUnavailableError, match="a shard"):
         checkpoints.commit_all()
 
@@ -225,7 +228,7 @@ def test_late_metrics_get_a_checkpoint_of_their_own(scheduler, stored, counted, 
         worker=WorkerState(metrics, positions={"p": stored}).encode()
     )
     job.members.reset(counted and WorkerState(metrics, positions={"p": counted}), 0)
-    saving.checkpoints.commit_counted()
+    saving.checkpoints.commit_latest_metrics()
     assert saving.store.commit.call_count == commits
 
 
@@ -234,7 +237,7 @@ def stop(job, checkpoints, training, *, to_end=False):
     end = Mock()
     last = LastCheckpoint(job, checkpoints, training, end)
     return (
-        seconds_of(job.clock, lambda: last.commit(NO_REPORTER, to_end=to_end)),
+        virtual_duration_s(job.clock, lambda: last.commit(NO_REPORTER, to_end=to_end)),
         last.holds_all,
         end.called,
     )
@@ -279,13 +282,13 @@ def test_stop_tries_all_shards_twenty_times_and_then_saves_the_rest(scheduler, e
     assert [call.kwargs["whole"] for call in checkpoints.commit.call_args_list] == [True] * 20 + [
         False
     ]
-    checkpoints.commit_counted.assert_called_once()
+    checkpoints.commit_latest_metrics.assert_called_once()
     for checkpoints.commit.side_effect in (error, StoreError("full")):
         with pytest.raises(type(checkpoints.commit.side_effect)):
             stop(job, checkpoints, training)
     checkpoints.commit.side_effect = None
     assert stop(job, checkpoints, training) == (0, True, True)
-    checkpoints.commit_counted.assert_called_once()
+    checkpoints.commit_latest_metrics.assert_called_once()
 
 
 def test_a_store_without_checkpoints_reports_none(store):
@@ -304,5 +307,5 @@ def test_a_store_without_checkpoints_reports_none(store):
 def test_shards_load_a_compacted_checkpoint_only_if_it_is_the_newest(store, base, is_used):
     newest, compacted = make_manifest(2, [chain(0, None, [1, 2])]), (chain(0, base, ()),)
     store.resume_from(newest)
-    store.begin_chains(compacted)
+    store.replace_chains(compacted)
     assert store.latest().shards == (compacted if is_used else newest.shards)

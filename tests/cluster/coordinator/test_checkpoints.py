@@ -160,9 +160,11 @@ def test_only_a_successor_can_replace_a_running_coordinator(
     world.cluster.coordinator_instance.start()  # The old coordinator keeps running.
     new = world.wait_for_leaders()
     world.until(lambda: old.job.lifecycle.replaced is not None, "the old coordinator notices")
-    world.until(lambda: new.job.members.worker(0), "the worker reports to the new coordinator")
+    world.until(
+        lambda: new.job.members.last_heartbeat(0), "the worker reports to the new coordinator"
+    )
     with pytest.raises(JobBusyError, match="replaced"):
-        old.worker_heartbeat(new.job.members.worker(0))
+        old.worker_heartbeat(new.job.members.last_heartbeat(0))
     assert any("has been replaced" in message for message in world.messages)
     world.finish_and_check()
 

@@ -8,7 +8,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.cluster.coordinator.scripted import Attempts, Job, hang, replica_heartbeat, seconds_of
+from tests.cluster.coordinator.scripted import (
+    Attempts,
+    Job,
+    hang,
+    replica_heartbeat,
+    virtual_duration_s,
+)
 from tests.ps.store.manifests import make_manifest
 from trilith.base.clock import ManualClock
 from trilith.base.errors import (
@@ -18,8 +24,8 @@ from trilith.base.errors import (
     StaleTermError,
     StoreError,
 )
-from trilith.cluster.coordinator.election import Candidate, elect
-from trilith.cluster.coordinator.leadership import Leadership
+from trilith.cluster.coordinator.election import Candidate, elect_leader
+from trilith.cluster.coordinator.leadership import LeaderElector
 from trilith.cluster.coordinator.parallelism import WorkerLimit
 from trilith.cluster.coordinator.standbys import Standbys
 from trilith.cluster.coordinator.supervisor import Supervisor
@@ -56,7 +62,7 @@ def process(
 
 
 def test_no_leader_is_elected_without_candidates() -> None:
-    assert elect([], 0, 2, SAVED) is None
+    assert elect_leader([], 0, 2, SAVED) is None
 
 
 @pytest.mark.parametrize(
@@ -83,23 +89,23 @@ def test_no_leader_is_elected_without_candidates() -> None:
 def test_most_up_to_date_candidate_is_elected(
     there: list[Candidate], expected: tuple[str, str]
 ) -> None:
-    choice = elect(there, 0, 2, SAVED)
+    choice = elect_leader(there, 0, 2, SAVED)
     assert choice is not None
     assert (choice.how, choice.candidate.instance.name) == expected
 
 
 def test_election_restores_if_in_memory_state_may_not_be_kept() -> None:
-    choice = elect([process("a", "leading", (12, 3))], 0, 2, SAVED, may_keep=False)
+    choice = elect_leader([process("a", "leading", (12, 3))], 0, 2, SAVED, may_keep=False)
     assert choice is not None
     assert choice.how == "restore"
 
 
 def test_process_being_replaced_is_elected_only_as_a_last_resort() -> None:
     old, standby = process("a", "leading", (12, 3)), process("b", "following", (11, 3))
-    choice = elect([old, standby], 0, 2, SAVED, avoid="a")
+    choice = elect_leader([old, standby], 0, 2, SAVED, avoid="a")
     assert choice is not None
     assert (choice.how, choice.candidate.instance.name) == ("promote", "b")
-    choice = elect([old], 0, 2, SAVED, avoid="a")
+    choice = elect_leader([old], 0, 2, SAVED, avoid="a")
     assert choice is not None
     assert choice.how == "restore"
 
@@ -107,16 +113,16 @@ def test_process_being_replaced_is_elected_only_as_a_last_resort() -> None:
 def test_failing_election_backs_off_but_retries_at_once_after_a_change(scheduler):
     job = Job(scheduler)
     attempts = job.instances[0][0].port.lead.side_effect = Attempts(scheduler, StoreError("full"))
-    leadership = Leadership(job)
-    leadership.ensure(0)
+    leadership = LeaderElector(job)
+    leadership.ensure_leader(0)
     scheduler.sleep(4.0)
-    leadership.look_again()
+    leadership.retry_elections()
     scheduler.sleep(0.1)
     assert attempts.delays_s == [0.05, 0.1, 0.2, 0.4, 0.8, 1, 1, 0.45]
-    assert (leadership.is_at(0), job.leaders.of(0)) == (True, None)
+    assert (leadership.is_electing(0), job.leaders.leader_of(0)) == (True, None)
     attempts.error = StaleTermError(2, 1)
     scheduler.sleep(2.0)
-    assert (leadership.is_at(0), job.lifecycle.replaced) == (False, attempts.error)
+    assert (leadership.is_electing(0), job.lifecycle.replaced) == (False, attempts.error)
 
 
 @pytest.mark.parametrize(
@@ -127,15 +133,15 @@ def test_suspended_election_waits_and_restores_if_any_request_requires_it(
     scheduler, requests, source
 ):
     job = Job(scheduler)
-    leadership, port = Leadership(job), job.instances[0][0].port
+    leadership, port = LeaderElector(job), job.instances[0][0].port
     with leadership.suspended(1.0):
         for may_keep in requests:
-            leadership.ensure(0, may_keep=may_keep)
-        leadership.ensure(1)  # a resharding has removed this shard
+            leadership.ensure_leader(0, may_keep=may_keep)
+        leadership.ensure_leader(1)  # a resharding has removed this shard
         scheduler.sleep(1.0)
         assert (leadership.is_suspended, leadership.sources) == (True, {})
     scheduler.sleep(1.0)
-    assert (leadership.is_suspended, leadership.sources, leadership.is_at(1)) == (
+    assert (leadership.is_suspended, leadership.sources, leadership.is_electing(1)) == (
         False,
         {0: source},
         False,
@@ -146,26 +152,26 @@ def test_suspended_election_waits_and_restores_if_any_request_requires_it(
 
 def test_leader_with_an_uncommitted_rollback_is_restored(scheduler):
     job = Job(scheduler)
-    [instance], leadership = job.instances[0], Leadership(job)
+    [instance], leadership = job.instances[0], LeaderElector(job)
     instance.port.lead.side_effect = [replace(instance.status, rolled_back_at=1), instance.status]
-    leadership.ensure(0)
+    leadership.ensure_leader(0)
     scheduler.sleep(1.0)
-    assert (leadership.sources, job.leaders.is_whole) == ({0: "store"}, True)
+    assert (leadership.sources, job.leaders.has_all_leaders) == ({0: "store"}, True)
     assert ["never committed" in message for message in job.messages] == [True]
 
 
 def test_an_operation_cannot_suspend_elections_while_a_restore_hangs(scheduler):
     job = Job(scheduler)
     job.instances[0][0].port.restore.side_effect = hang
-    leadership = Leadership(job)
-    leadership.ensure(0, may_keep=False)
+    leadership = LeaderElector(job)
+    leadership.ensure_leader(0, may_keep=False)
     scheduler.sleep(1.0)
 
     def suspend():
         with pytest.raises(JobBusyError, match="more than 3 s"), leadership.suspended(3.0):
             pass
 
-    assert (seconds_of(scheduler, suspend), leadership.is_suspended) == (3, False)
+    assert (virtual_duration_s(scheduler, suspend), leadership.is_suspended) == (3, False)
 
 
 @pytest.mark.parametrize(("failures", "left_s"), [(0, 4), (2, 4), (3, 0)])
@@ -173,14 +179,14 @@ def test_only_the_first_three_restores_of_an_election_count_as_progress(
     scheduler, failures, left_s
 ):
     job = Job(scheduler)
-    [instance], leadership = job.instances[0], Leadership(job)
+    [instance], leadership = job.instances[0], LeaderElector(job)
     errors = [StoreError("down")] * failures
     instance.port.restore.side_effect = lambda *_: (
         Attempts(scheduler, errors.pop())() if errors else hang()
     )
     instance.report(idle_s={"load": 1.0})
-    countdown = leadership.countdown(5.0)
-    leadership.ensure(0, may_keep=False)
+    countdown = leadership.make_stall_timer(5.0)
+    leadership.ensure_leader(0, may_keep=False)
     scheduler.sleep(2.0)
     assert countdown() == pytest.approx(3, abs=0.01)
     scheduler.sleep(4.0)
@@ -189,7 +195,7 @@ def test_only_the_first_three_restores_of_an_election_count_as_progress(
 
 def test_avoided_process_is_used_only_if_no_other_responds_in_five_seconds(scheduler):
     job = Job(scheduler, standbys=1)
-    (leader, standby), leadership = job.instances[0], Leadership(job)
+    (leader, standby), leadership = job.instances[0], LeaderElector(job)
 
     def names(avoid=None):
         return [candidate.instance.name for candidate in leadership.candidates(0, avoid)]
@@ -203,12 +209,12 @@ def test_avoided_process_is_used_only_if_no_other_responds_in_five_seconds(sched
         standby.report(process=restarted)
         assert names() == [leader.name]
     standby.port.hello.side_effect = hang
-    assert seconds_of(scheduler, lambda: names(leader.process)) == 5
+    assert virtual_duration_s(scheduler, lambda: names(leader.process)) == 5
     assert names(leader.process) == [leader.name]
 
 
-def supervised(job):
-    leadership = Mock(is_suspended=False, is_at=lambda _: False)
+def make_supervisor(job):
+    leadership = Mock(is_suspended=False, is_electing=lambda _: False)
     return Supervisor(job, leadership, Mock()), leadership
 
 
@@ -228,31 +234,33 @@ def supervised(job):
 )
 def test_a_suspected_leader_is_replaced_if_it_contradicts_the_routing_table(scheduler, changes):
     job = Job(scheduler)
-    supervisor, leadership = supervised(job)
+    supervisor, leadership = make_supervisor(job)
     job.instances[0][0].report(**changes)
     supervisor.step()
-    leadership.ensure.assert_not_called()
-    supervisor.suspect([0])
+    leadership.ensure_leader.assert_not_called()
+    supervisor.report_unresponsive([0])
     supervisor.step()
-    assert leadership.ensure.call_args == (((0,), {"avoid": "shard-0.0"}) if changes else None)
+    assert leadership.ensure_leader.call_args == (
+        ((0,), {"avoid": "shard-0.0"}) if changes else None
+    )
 
 
 def test_a_running_election_does_not_hide_other_lost_leaders(scheduler):
     job = Job(scheduler, shards=3)
-    supervisor, leadership = supervised(job)
-    leadership.is_at = lambda shard: shard == 0
-    job.leaders.vacate(0)
-    job.leaders.vacate(1)
+    supervisor, leadership = make_supervisor(job)
+    leadership.is_electing = lambda shard: shard == 0
+    job.leaders.remove_leader(0)
+    job.leaders.remove_leader(1)
     job.instances[2][0].process = "restarted"
     for leadership.is_suspended, elections in ((True, []), (False, [(1,), (2,)])):
         supervisor.step()
-        assert [call.args for call in leadership.ensure.call_args_list] == elections
+        assert [call.args for call in leadership.ensure_leader.call_args_list] == elections
     assert job.messages == ["shard 2: its leader shard-2.0 is gone"]
 
 
 def test_many_shards_are_polled_less_often_unless_their_leaders_change():
     job = Job(ManualClock(), shards=32)
-    supervisor, _ = supervised(job)
+    supervisor, _ = make_supervisor(job)
     supervisor.look, polls = Mock(), []
     for seconds in (0, 1.75, 0.25, None, 0):
         job.lead(0) if seconds is None else job.clock.advance_s(seconds)
@@ -263,10 +271,10 @@ def test_many_shards_are_polled_less_often_unless_their_leaders_change():
 
 def test_process_that_misses_a_poll_keeps_its_last_status(scheduler):
     job = Job(scheduler, standbys=1)
-    (leader, standby), (supervisor, _) = job.instances[0], supervised(job)
+    (leader, standby), (supervisor, _) = job.instances[0], make_supervisor(job)
     supervisor.look()
     leader.port.hello.side_effect, standby.process = hang, None
-    assert seconds_of(scheduler, supervisor.look) == 1
+    assert virtual_duration_s(scheduler, supervisor.look) == 1
     assert supervisor.seen == {leader.name: leader.status}
 
 
@@ -278,15 +286,15 @@ def test_offsets_are_compared_only_among_leaders_of_the_routing_table(
 ):
     job = Job(scheduler, workers=1, shards=2, names="p")
     job.instances[1][0].report(positions={"gone": 1}, cursor=Cursor(1, generation))
-    supervised(job)[0].look()
-    job.beat()
-    job.ownership.review()
+    make_supervisor(job)[0].look()
+    job.send_heartbeat()
+    job.ownership.rebalance()
     assert job.assignment(0).partitions == partitions
 
 
 def test_old_shards_stop_as_soon_as_all_replicas_have_switched(scheduler):
     job = Job(scheduler, shards=2)
-    job.fleet.replicas, (supervisor, _) = 2, supervised(job)
+    job.fleet.replicas, (supervisor, _) = 2, make_supervisor(job)
     job.members.record_replica(replica_heartbeat(0, shards=2))
     supervisor.retire()
     for shards, calls in ((1, 0), (3, 0), (2, 1), (2, 1)):
@@ -305,8 +313,11 @@ def test_active_worker_count_is_reported_when_it_changes_with_a_reason(scheduler
             job.lifecycle.stopped.set()
         return [0] if len(limits) == 2 else []
 
-    job.ownership.review = review
-    assert seconds_of(scheduler, lambda: supervised(job)[0].deal(None)) == 5
+    job.ownership.rebalance = review
+    assert (
+        virtual_duration_s(scheduler, lambda: make_supervisor(job)[0].run_assignment_loop(None))
+        == 5
+    )
     assert job.messages == ["active workers: 1 of 2 (young)", "active workers: 2 of 2"]
     job.fleet.nudge.assert_called_once()
 
@@ -319,7 +330,7 @@ def test_follow_command_is_resent_if_a_standby_stops_or_its_leader_changes(sched
         """Review twice, and return the addresses that the last standby was told to follow."""
         standby.port.follow.reset_mock()
         for _ in range(2):
-            standbys.review({instance.name: instance.status for instance in job.instances[0]})
+            standbys.reconcile({instance.name: instance.status for instance in job.instances[0]})
         scheduler.sleep(1.0)
         return [call.args[-1] for call in standby.port.follow.call_args_list]
 
@@ -341,7 +352,7 @@ def test_follow_command_is_resent_if_a_standby_stops_or_its_leader_changes(sched
 )
 def test_a_restore_avoids_a_damaged_file_or_else_records_it(error):
     job, first, second = Job(ManualClock()), make_manifest(1), make_manifest(2)
-    [instance], leadership = job.instances[0], Leadership(job)
+    [instance], leadership = job.instances[0], LeaderElector(job)
     job.store = Mock(**{"checkpoints.return_value.without_damage.side_effect": [second, None]})
     instance.port.restore.side_effect = [error, "restored", error]
     assert (leadership.restore(instance, job.layout.specs[0], 1, first), leadership.damaged) == (

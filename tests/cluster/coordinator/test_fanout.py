@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.cluster.coordinator.scripted import Job, seconds_of
+from tests.cluster.coordinator.scripted import Job, virtual_duration_s
 from tests.simulation.threads import Event, ThreadPoolExecutor
 from trilith.base.errors import JobBusyError, ShardUnavailableError, SpecError
 from trilith.cluster.coordinator.barrier import paused_workers
-from trilith.cluster.coordinator.context import Barrier
+from trilith.cluster.coordinator.context import PauseBarrier
 from trilith.cluster.coordinator.fanout import Fanout
 
 if TYPE_CHECKING:
@@ -46,12 +46,12 @@ def test_failed_and_hanging_calls_do_not_affect_the_others() -> None:
             hang()
         return callee.process
 
-    answers = fanout.each("call", {0: a, 1: b, 2: c}, call, 1.0)
+    answers = fanout.call_all("call", {0: a, 1: b, 2: c}, call, 1.0)
     assert answers.results == {0: "a"}
     assert type(answers.errors[1]) is SpecError
     assert "no response within 1 s" in str(answers.errors[2])
     # A process is not called again while its first call is overdue.
-    again = fanout.each("call", {0: a, 2: c}, call, _LONG_S)
+    again = fanout.call_all("call", {0: a, 2: c}, call, _LONG_S)
     assert again.results == {0: "a"}
     assert "an earlier call is still unanswered" in str(again.errors[2])
     fanout.close()
@@ -65,9 +65,9 @@ def test_two_callers_can_make_the_same_call_at_once(scheduler: Scheduler) -> Non
         scheduler.sleep(1.0)
         return callee.process
 
-    first = ThreadPoolExecutor(1).submit(fanout.each, "tables", callees, slow, _LONG_S)
+    first = ThreadPoolExecutor(1).submit(fanout.call_all, "tables", callees, slow, _LONG_S)
     scheduler.sleep(0.5)
-    assert fanout.each("tables", callees, slow, _LONG_S).results == {0: "one"}
+    assert fanout.call_all("tables", callees, slow, _LONG_S).results == {0: "one"}
     assert first.result().results == {0: "one"}
     fanout.close()
 
@@ -81,8 +81,8 @@ def test_the_replacement_of_a_hanging_process_is_called_at_once() -> None:
             hang()
         return callee.process
 
-    assert fanout.each("seal", {0: hanging}, call, 1.0).results == {}
-    assert fanout.each("seal", {0: replacement}, call, _LONG_S).results == {0: "replacement"}
+    assert fanout.call_all("seal", {0: hanging}, call, 1.0).results == {}
+    assert fanout.call_all("seal", {0: replacement}, call, _LONG_S).results == {0: "replacement"}
     fanout.close()
 
 
@@ -93,7 +93,7 @@ def test_a_call_to_a_dead_process_fails_before_its_deadline(scheduler: Scheduler
         callee.is_up = False
         hang()
 
-    answers = fanout.each("save", {0: Callee("one")}, die, _LONG_S)
+    answers = fanout.call_all("save", {0: Callee("one")}, die, _LONG_S)
     assert "its process is gone" in str(answers.errors[0])
     assert scheduler.now_s < 1.0
     fanout.close()
@@ -105,7 +105,7 @@ def test_a_completed_call_can_be_repeated_at_once(scheduler: Scheduler) -> None:
     scheduler.preempt()
     fanout, callees = Fanout(), {0: Callee("one")}
     for _ in range(300):
-        answers = fanout.each("call", callees, lambda _, callee: callee.process, _LONG_S)
+        answers = fanout.call_all("call", callees, lambda _, callee: callee.process, _LONG_S)
         assert answers.results == {0: "one"}
     fanout.close()
 
@@ -120,7 +120,7 @@ def test_close_fails_unstarted_calls_at_once(scheduler: Scheduler, is_queued: bo
     else:
         fanout.close()
     call = ThreadPoolExecutor(1).submit(
-        fanout.each, "call", {0: Callee("one")}, lambda *_: None, _LONG_S
+        fanout.call_all, "call", {0: Callee("one")}, lambda *_: None, _LONG_S
     )
     scheduler.sleep(1.0)
     assert call.done() != is_queued
@@ -155,12 +155,17 @@ def pause(job, deadline_s=3.0):
 def test_a_barrier_waits_for_each_live_worker_that_may_still_train(scheduler, fields, is_awaited):
     job, errors = Job(scheduler, workers=4), []
     del job.processes[0]
-    job.compatibility.admits("worker 1", SimpleNamespace(fingerprint="other", process="", node=""))
-    job.beat(2, process="a replaced process")
+    job.compatibility.check_process(
+        "worker 1", SimpleNamespace(fingerprint="other", process="", node="")
+    )
+    job.send_heartbeat(2, process="a replaced process")
     if fields is not None:
-        job.beat(3, **fields)
-    assert seconds_of(scheduler, lambda: errors.append(pause(job))) == 3 * is_awaited
-    assert ("worker(s) 3 did not pause" in str(errors), job.barrier.number) == (is_awaited, None)
+        job.send_heartbeat(3, **fields)
+    assert virtual_duration_s(scheduler, lambda: errors.append(pause(job))) == 3 * is_awaited
+    assert ("worker(s) 3 did not pause" in str(errors), job.barrier.request_id) == (
+        is_awaited,
+        None,
+    )
 
 
 @pytest.mark.parametrize("fault", ["behind", "ahead", "fails"])
@@ -183,19 +188,19 @@ def test_a_barrier_gives_up_at_once_if_the_coordinator_has_stopped(scheduler, fa
     job = Job(scheduler, shards=2, workers=int(fault == "worker"))
     job.instances[0][0].report(positions={"p": 1})
     if fault == "leader":
-        job.leaders.vacate(0)
+        job.leaders.remove_leader(0)
     job.lifecycle.stopped.set()
     assert why in pause(job, 60.0)
     assert scheduler.now_s < 0.5
 
 
 def test_overlapping_pauses_share_a_number_and_the_next_gets_a_new_one():
-    barrier = Barrier(10)
-    assert [barrier.raise_(), barrier.raise_()] == [11, 11]
+    barrier = PauseBarrier(10)
+    assert [barrier.request_pause(), barrier.request_pause()] == [11, 11]
     for number in (11, None):
-        barrier.lower()
-        assert barrier.number == number
-    assert barrier.raise_() == 12
+        barrier.release_pause()
+        assert barrier.request_id == number
+    assert barrier.request_pause() == 12
 
 
 def test_deadline_is_extended_only_for_live_processes_yet_to_respond(scheduler):
@@ -210,5 +215,7 @@ def test_deadline_is_extended_only_for_live_processes_yet_to_respond(scheduler):
         extended.append((callee.process, deadline_s))
         return 3.0 if len(extended) == 1 else 0.0
 
-    took_s = seconds_of(scheduler, lambda: Fanout().each("load", callees, call, 2.0, extend=extend))
+    took_s = virtual_duration_s(
+        scheduler, lambda: Fanout().call_all("load", callees, call, 2.0, extend=extend)
+    )
     assert (took_s, extended) == (5, [("slow", 2.0)] * 2)

@@ -22,10 +22,10 @@ def test_leader_death_between_save_and_commit(make_world: Callable[..., World]) 
     world.stream.limit = 10
     coordinator = world.start()
     world.train_to(10)
-    first = coordinator.job.leaders.of(0)
+    first = coordinator.job.leaders.leader_of(0)
 
     def is_replaced() -> bool:
-        return coordinator.job.leaders.of(0) not in (None, first)
+        return coordinator.job.leaders.leader_of(0) not in (None, first)
 
     def replace_leader() -> bool:
         world.restart(world.leader(0))
@@ -48,13 +48,13 @@ def test_leader_death_while_the_manifest_is_written(
     world.stream.limit = 10
     coordinator = world.start()
     world.train_to(10)
-    first = coordinator.job.leaders.of(0)
+    first = coordinator.job.leaders.leader_of(0)
 
     def replace_leader(name: str, _: bool) -> None:
-        if name.startswith(MANIFESTS) and coordinator.job.leaders.of(0) is first:
+        if name.startswith(MANIFESTS) and coordinator.job.leaders.leader_of(0) is first:
             world.restart(world.leader(0))
             world.until(
-                lambda: coordinator.job.leaders.of(0) not in (None, first), "it is replaced"
+                lambda: coordinator.job.leaders.leader_of(0) not in (None, first), "it is replaced"
             )
 
     world.cluster.store.observers.append(replace_leader)

@@ -13,7 +13,13 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from tests.cluster.coordinator.scripted import Attempts, Job, hang, replica_heartbeat, seconds_of
+from tests.cluster.coordinator.scripted import (
+    Attempts,
+    Job,
+    hang,
+    replica_heartbeat,
+    virtual_duration_s,
+)
 from tests.ps.store.manifests import chain, make_manifest
 from tests.simulation.store import MemoryStore
 from trilith.base.errors import StoreUnavailableError
@@ -25,7 +31,7 @@ from trilith.ingest.errors import SourceError
 from trilith.model.batch import Batch, FidColumn
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.inventory import names_of
+from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import manifest_name
 from trilith.ps.store.serving_record import HeldModels, ServingRecord
@@ -64,7 +70,7 @@ def test_predictions_served_during_a_hold_neither_extend_nor_renew_it(make_world
     coordinator = make_world().start()
     job, settings = coordinator.job, GuardSection(window_s=60.0, warm_up_s=900.0)
     plan = coordinator.plan
-    columns = ObservedColumns.of(plan.examples.features.layout, plan.train.metrics)
+    columns = ObservedColumns.from_layout(plan.examples.features.layout, plan.train.metrics)
     guard, observer = (
         PublishingGuard(coordinator, settings),
         StreamObserver(columns, settings, count(0.0, 60.0).__next__),
@@ -81,8 +87,8 @@ def test_predictions_served_during_a_hold_neither_extend_nor_renew_it(make_world
         times = np.full(400, number * 60_000_000)
         dense = np.zeros((400, len(columns.numbers)), np.float32)
         observer.observe(Batch(400, ids, dense, times, labels, served=served), at_training, None)
-        closed = [(number, observer.observed().windows[number])]
-        monkeypatch.setattr(GuardWindows, "closed", lambda *_: closed)
+        closed = [(number, observer.snapshot().windows[number])]
+        monkeypatch.setattr(GuardWindows, "take_closed_windows", lambda *_: closed)
         guard.step()
         return guard.status().state
 
@@ -93,10 +99,10 @@ def test_predictions_served_during_a_hold_neither_extend_nor_renew_it(make_world
     assert "served" in guard.status().reasons[0]
 
 
-def holding(job, held=None, other=None):
+def make_holds(job, held=None, other=None):
     """Return the holds of a scripted job, and its served models. `other` is the store of a challenger."""
     store = Mock(location=MemoryStore(job.clock))
-    store.manifest_of.side_effect = lambda epoch: SimpleNamespace(
+    store.manifest_at.side_effect = lambda epoch: SimpleNamespace(
         model="ctr" if epoch else "", event_ts_us=epoch
     )
     job.store.checkpoints = lambda _: store
@@ -107,21 +113,21 @@ def holding(job, held=None, other=None):
     )
     models = Mock(names=["job", *followed], followed=followed.get, faults={})
     models.load.return_value = ServingRecord(held=held)
-    return holds.Holds(job, models, Mock()), models
+    return holds.HoldManager(job, models, Mock()), models
 
 
 def test_failed_hold_save_is_retried_with_backoff_by_one_thread(scheduler):
     job = Job(scheduler)
-    state, models = holding(job)
-    attempts = models.keep_held = Attempts(scheduler, StoreUnavailableError("down"))
+    state, models = make_holds(job)
+    attempts = models.save_hold = Attempts(scheduler, StoreUnavailableError("down"))
     state.set_hold(Hold(("first",), 0))
     state.set_hold(Hold(("second",), 0))
     scheduler.sleep(190.0)
     attempts.error = None
     scheduler.sleep(200.0)
     assert (attempts.delays_s, len(job.messages)) == ([0, 1, 2, 4, 8, 16, 32, 60, 60, 60], 1)
-    models.keep_held = hang
-    assert seconds_of(scheduler, state.resume) == 5
+    models.save_hold = hang
+    assert virtual_duration_s(scheduler, state.resume) == 5
 
 
 @pytest.mark.parametrize(
@@ -132,7 +138,7 @@ def test_pause_survives_a_restart_only_if_its_checkpoint_fits_the_model(
     scheduler, epoch, is_successor, message
 ):
     job, at = Job(scheduler), Cursor(epoch, 1)
-    holding(job, HeldModels(7, True, (), at, {}))[0].restore(is_successor=is_successor)
+    make_holds(job, HeldModels(7, True, (), at, {}))[0].restore(is_successor=is_successor)
     is_paused = message == "still paused"
     assert job.publishing == Publishing(is_paused, None, 7 * is_paused, at if epoch else None)
     assert [message in logged for logged in job.messages] == [True]
@@ -146,7 +152,7 @@ def test_hold_survives_a_restart_only_if_guard_and_serving_stay_enabled(
 ):
     job = Job(scheduler)
     job.plan.guard, job.plan.serve.replicas = guard, replicas
-    holding(job, HeldModels(7, False, ("bad data",), None, {}))[0].restore(is_successor=True)
+    make_holds(job, HeldModels(7, False, ("bad data",), None, {}))[0].restore(is_successor=True)
     assert (job.publishing.hold, job.messages) == (Hold(("bad data",), 7) if is_held else None, [])
 
 
@@ -177,23 +183,23 @@ def test_challenger_reverts_to_its_last_checkpoint_before_hold_and_bad_data(
         made = make_manifest(number, [chain(0, number, ())], created_us=10 * number)
         made = replace(made, event_ts_us=100 * number, **unusable.get(number, {}))
         store.write(manifest_name(made.at), [encode_manifest(made)])
-        for name in names_of(made) if number != 8 else ():
+        for name in manifest_file_names(made) if number != 8 else ():
             store.write(name, [b""])
     monkeypatch.setattr(holds, "open_location", lambda _: store)
     others = {} if before is None else {"other": Cursor(before, 1)}
     job.publishing = Publishing(
         False, Hold(("bad data",), 0, good_us and Cursor(good_us, 1)), since_us, None, others
     )
-    holding(job, other=store)[0].save()
+    make_holds(job, other=store)[0].save()
     assert job.publishing.others == {"other": Cursor(epoch, 1)}
-    assert list(CheckpointCatalog(store).survey().pins) == [f"held-by-job_{epoch}"]
+    assert list(CheckpointCatalog(store).take_inventory().pins) == [f"held-by-job_{epoch}"]
     assert ["may have trained on bad data" in message for message in job.messages] == [True] * warns
 
 
 @pytest.mark.parametrize(("waited_s", "commits"), [(0.9, 1), (1.1, 0)])
 def test_a_pause_commits_a_checkpoint_only_within_its_first_second(scheduler, waited_s, commits):
     job = Job(scheduler)
-    state, _ = holding(job)
+    state, _ = make_holds(job)
     state._checkpoints.alone = lambda: nullcontext(scheduler.sleep(waited_s))
     state.pause()
     state.pause()
@@ -208,7 +214,11 @@ def scripted_guard(scheduler, monkeypatch):
     for name in ("ObservedColumns", "Guard", "GuardWindows"):
         monkeypatch.setattr(f"trilith.cluster.coordinator.operations.guard.{name}", Mock())
     guard = PublishingGuard(Mock(job=job, plan=job.plan, rolled_back=None), GuardSection())
-    guard._windows.closed.return_value, guard._windows.open.return_value, guard._guard.alarms = (
+    (
+        guard._windows.take_closed_windows.return_value,
+        guard._windows.current_window.return_value,
+        guard._guard.alarms,
+    ) = (
         [],
         None,
         [],
@@ -230,8 +240,8 @@ def test_windows_wait_only_for_workers_that_train_and_report(
     scheduler, scripted_guard, fields, silent_s, is_active
 ):
     job, guard = scripted_guard
-    job.beat(0)
-    job.beat(1, **{"observed": "sums", "generation": 4} | fields)
+    job.send_heartbeat(0)
+    job.send_heartbeat(1, **{"observed": "sums", "generation": 4} | fields)
     for _ in range(2):
         scheduler.sleep(silent_s / 2)
         guard._windows.reset_mock()
@@ -249,7 +259,7 @@ def test_an_alarm_in_an_open_window_holds_publishing_at_the_next_poll(scheduler,
     guard._coordinator.holds.set_hold = lambda hold: setattr(job.publishing, "hold", hold)
     scheduler.spawn("guard", guard.run)
     scheduler.sleep(1.2)
-    assert job.publishing.is_on
+    assert job.publishing.is_enabled
     guard._guard.alarms = ["bad data"]
     scheduler.sleep(1.0)
     assert attempts.delays_s == [0.5] * 3
@@ -291,12 +301,12 @@ def test_hold_is_served_once_replicas_revert_the_primary_and_live_models(
 
 def test_webhook_event_gets_four_attempts_and_close_has_a_timeout(scheduler, monkeypatch):
     attempts = Attempts(scheduler)
-    monkeypatch.setattr(webhook, "_attempt", lambda *_: attempts() or "HTTP status 500")
+    monkeypatch.setattr(webhook, "_post_once", lambda *_: attempts() or "HTTP status 500")
     hook = webhook.Webhook("http://hooks.invalid/secret")
     for _ in range(3):
-        hook.tell({})
-    assert seconds_of(scheduler, lambda: hook.close(31.5)) == 31.5
-    hook.tell({})
+        hook.post({})
+    assert virtual_duration_s(scheduler, lambda: hook.close(31.5)) == 31.5
+    hook.post({})
     scheduler.sleep(60.0)
     assert attempts.delays_s == [1, 5, 25, 0]
     assert (
@@ -308,13 +318,16 @@ def test_webhook_buffers_the_latest_100_events_and_resumes_after_a_pause(schedul
     posted = []
     monkeypatch.setattr(
         webhook,
-        "_attempt",
+        "_post_once",
         lambda _, event: posted.append(json.loads(event)["number"]) or scheduler.sleep(0.01),
     )
     hook = webhook.Webhook("http://hooks.invalid")
     for numbers in (range(103), [103]):
         with scheduler.atomic():
             for number in numbers:
-                hook.tell({"number": number})
+                hook.post({"number": number})
         scheduler.sleep(5.0)
-    assert (posted, seconds_of(scheduler, lambda: hook.close(9.0))) == (list(range(3, 104)), 0)
+    assert (posted, virtual_duration_s(scheduler, lambda: hook.close(9.0))) == (
+        list(range(3, 104)),
+        0,
+    )

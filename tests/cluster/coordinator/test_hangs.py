@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from tests.cluster.coordinator.world import TIMEOUT_S
 from tests.simulation.threads import Event
 from trilith.cluster.fleet.running_job import RunningJob
-from trilith.cluster.status_page.incidents import Incidents
+from trilith.cluster.status_page.incidents import IncidentLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,14 +46,14 @@ def test_suspected_leaders_are_probed_concurrently(
     """If a machine with several leaders stalls, their timeouts must not add up."""
     world = make_world(shards=3)
     coordinator, calls = world.start(), dict[str, set[Any]]()
-    original = coordinator.job.fanout.each
+    original = coordinator.job.fanout.call_all
 
     def record(what: str, callees: Any, *more: Any) -> Any:
         calls.setdefault(what, set(callees))
         return original(what, callees, *more)
 
-    monkeypatch.setattr(coordinator.job.fanout, "each", record)
-    coordinator.supervisor.suspect(range(3))
+    monkeypatch.setattr(coordinator.job.fanout, "call_all", record)
+    coordinator.supervisor.report_unresponsive(range(3))
     world.until(lambda: "confirm that it leads" in calls, "the leaders are probed")
     assert calls["confirm that it leads"] == {0, 1, 2}
 
@@ -62,7 +62,7 @@ def test_the_result_is_known_if_shards_are_lost_after_the_last_checkpoint(
     make_world: Callable[..., World],
 ) -> None:
     world = make_world()
-    job = RunningJob(world.start(), Incidents(world.scheduler))
+    job = RunningJob(world.start(), IncidentLog(world.scheduler))
     world.train_to(None)
     world.until(lambda: job.progress(ended=False).event_ts_us == 40_000_000, "the shards report")
     world.coordinator.stop()

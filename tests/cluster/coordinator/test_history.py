@@ -30,18 +30,18 @@ class Job:
         self.ownership = self.members = self
         self.operating = Lock()
         self.first_us = {"history": FIRST_US, "live": live_us}
-        source = SimpleNamespace(until_us=UNTIL_US, stage=self.stage)
+        source = SimpleNamespace(until_us=UNTIL_US, stage=self.stage_source)
         self.switch = HistorySwitch(self, source, self, self, self.operating)
 
-    def stage(self, name):
+    def stage_source(self, name):
         if self.first_us[name] == "unreadable":
             raise SourceError(name, 0, "unreadable")
         return SimpleNamespace(first_us=lambda: self.first_us[name])
 
-    def workers(self):
+    def worker_heartbeats(self):
         return {n: SimpleNamespace(event_ts_us=at) for n, at in enumerate(self.times_us)}
 
-    def merged(self):
+    def merged_state(self):
         return None
 
     def wait_for(self, holds, timeout_s):

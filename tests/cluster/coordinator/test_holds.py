@@ -12,7 +12,7 @@ from trilith.base.errors import StoreUnavailableError
 from trilith.cluster.coordinator.context import Hold
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.envelope import FileKind, seal_record
+from trilith.ps.store.envelope import FileKind, encode_record
 from trilith.ps.store.names import SERVING
 from trilith.ps.store.serving_record import read_serving_record
 
@@ -35,16 +35,18 @@ def process(world):
     return world.cluster.replica_instances[0].program
 
 
-def serves(world, offset, replica=None):
+def is_serving_offset(world, offset, replica=None):
     replica = replica or (process(world) and process(world).replica)
     with world.scheduler.atomic():
         return served_counts(replica, LENGTHS) == expected_counts({"p": offset}, {})
 
 
-def settles_at(world, offset, replica=None):
-    world.until(lambda: serves(world, offset, replica), f"the replica serves offset {offset}")
+def wait_for_served_offset(world, offset, replica=None):
+    world.until(
+        lambda: is_serving_offset(world, offset, replica), f"the replica serves offset {offset}"
+    )
     world.scheduler.sleep(3.0)
-    assert serves(world, offset, replica)
+    assert is_serving_offset(world, offset, replica)
 
 
 def restart_replica(world):
@@ -54,12 +56,12 @@ def restart_replica(world):
 
 def snapshot(world):
     epoch = world.target.create_snapshot("good").epoch
-    return world.coordinator.job.store.manifest_of(epoch).at
+    return world.coordinator.job.store.manifest_at(epoch).at
 
 
 def pins(world, store=None):
     with world.scheduler.atomic():
-        return sorted(CheckpointCatalog(store or world.cluster.store).survey().pins)
+        return sorted(CheckpointCatalog(store or world.cluster.store).take_inventory().pins)
 
 
 def fail_reads(world, is_failing):
@@ -90,29 +92,29 @@ def test_pause_survives_pruning_and_a_restart(started, restarted, every_s):
         world.coordinator.stop()
         world.start()
     restart_replica(world)
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
     assert world.target.status().paused == ("publishing",)
     assert any("still paused" in message for message in world.messages) == (restarted != "replica")
     world.target.resume("publishing")
-    settles_at(world, 40)
+    wait_for_served_offset(world, 40)
     assert pins(world) == ["later"]
-    assert world.replace_coordinator().job.publishing.is_on
+    assert world.replace_coordinator().job.publishing.is_enabled
 
 
 def test_a_pause_takes_effect_while_the_store_is_down_and_is_saved_later(started):
     world = started()
     world.train_to(10, saved=True)
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
     world.cluster.store.is_down = True
     world.target.pause("publishing")
     world.scheduler.sleep(1.0)  # until the next heartbeat
     world.train_to(40)
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
     world.cluster.store.is_down = False
     world.until(lambda: read_serving_record(world.cluster.store).held, "the pause is saved")
     world.replace_coordinator()
     restart_replica(world)
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
     assert sum("cannot save which checkpoints" in message for message in world.messages) == 1
 
 
@@ -127,7 +129,7 @@ def test_a_pause_keeps_the_last_good_checkpoint_after_the_alarm(started, pauses_
     holding.set_hold(None)
     world.replace_coordinator()
     restart_replica(world)
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
     assert pins(world) == ["good", f"held-by-job_{good.epoch}"]
 
 
@@ -136,7 +138,7 @@ def test_alarm_does_not_advance_the_paused_checkpoint(started):
     world.target.pause("publishing")
     world.train_to(40)
     world.coordinator.holds.set_hold(Hold(("bad data",), 0, snapshot(world)))
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
 
 
 @pytest.mark.parametrize("shards", [1, 3])
@@ -147,45 +149,45 @@ def test_old_and_new_replicas_revert_in_a_resharded_job(started, shards, is_good
     world.target.reshard(shards, dry_run=False)
     good = good or snapshot(world)
     world.train_to(40)
-    settles_at(world, 40)
+    wait_for_served_offset(world, 40)
     world.coordinator.holds.set_hold(Hold(("bad data",), 0, good))
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
     restart_replica(world)
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
     world.coordinator.holds.set_hold(None)
     world.train_to(60)
-    settles_at(world, 60)
+    wait_for_served_offset(world, 60)
 
 
 def test_replica_keeps_one_version_if_a_checkpoint_shard_is_unreadable(started):
     world = started()
     good = snapshot(world)
     world.train_to(40, saved=True)
-    settles_at(world, 40)
+    wait_for_served_offset(world, 40)
     reads = fail_reads(world, lambda name: "shard-0001" in name)
     world.coordinator.holds.set_hold(Hold(("bad data",), 0, good))
     world.scheduler.sleep(10.0)
-    assert serves(world, 40)
+    assert is_serving_offset(world, 40)
     assert not [name for name in reads if "shard-0000" in name]
     assert "no response" in world.target.status().replicas[0].last_error
     fail_reads(world, lambda _: False)
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
 
 
 def test_replica_reports_mixed_versions_if_the_store_fails_mid_switch(started):
     world = started()
     good = snapshot(world)
     world.train_to(40, saved=True)
-    settles_at(world, 40)
+    wait_for_served_offset(world, 40)
     replica = process(world).replica
-    fail_reads(world, lambda name: "shard-0001" in name and not replica.follows(2))
+    fail_reads(world, lambda name: "shard-0001" in name and not replica.has_shard_count(2))
     world.coordinator.holds.set_hold(Hold(("bad data",), 0, good))
     world.scheduler.sleep(5.0)
     [status] = world.target.status().replicas
     assert "a mix of two model versions" in status.last_error
     assert status.epochs[0] <= good.epoch < status.epochs[1]
     fail_reads(world, lambda _: False)
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
 
 
 def test_the_guard_reports_its_checkpoint_only_once_replicas_serve_it(started):
@@ -199,9 +201,9 @@ def test_the_guard_reports_its_checkpoint_only_once_replicas_serve_it(started):
     guard = world.target.status().guard
     assert (guard.state, guard.epoch) == ("holding", 0)
     fail_reads(world, lambda _: False)
-    settles_at(world, 20)
+    wait_for_served_offset(world, 20)
     world.replace_coordinator()
-    settles_at(world, 20)
+    wait_for_served_offset(world, 20)
     guard = world.target.status().guard
     assert guard.reasons == ("bad data",)
     assert guard.epoch == world.coordinator.job.publishing.hold.checkpoint.epoch
@@ -213,9 +215,9 @@ def test_guard_reverts_once_the_store_recovers_after_an_alarm(started):
         world.train_to(offset, saved=True)
         world.scheduler.sleep(2.0)
     world.cluster.store.is_down = world.cluster.has_bad_data = True
-    settles_at(world, 30)
+    wait_for_served_offset(world, 30)
     world.cluster.store.is_down = False
-    settles_at(world, 20)
+    wait_for_served_offset(world, 20)
 
 
 def test_pruning_keeps_the_good_checkpoint_until_an_alarm(started):
@@ -227,7 +229,7 @@ def test_pruning_keeps_the_good_checkpoint_until_an_alarm(started):
     assert world.target.prune(dry_run=True).checkpoints == []
     assert len(world.target.checkpoints()) == 2
     world.cluster.has_bad_data = True
-    settles_at(world, 20)
+    wait_for_served_offset(world, 20)
 
 
 def test_an_alarm_does_not_revert_to_data_that_a_rollback_removed(started):
@@ -238,12 +240,12 @@ def test_an_alarm_does_not_revert_to_data_that_a_rollback_removed(started):
         world.scheduler.sleep(2.0)
     world.target.pause("publishing")
     world.target.rollback(good.epoch, {"p": ((10, 40),)}, dry_run=False)
-    settles_at(world, 40)
+    wait_for_served_offset(world, 40)
     world.target.resume("publishing")
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
     world.cluster.has_bad_data = True
     world.until(lambda: world.target.status().guard.epoch, "the replica has reverted")
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
 
 
 def test_the_guard_does_not_undo_an_operators_rollback(started):
@@ -253,7 +255,7 @@ def test_the_guard_does_not_undo_an_operators_rollback(started):
         world.train_to(offset, saved=True)
         world.scheduler.sleep(2.0)
     world.cluster.has_bad_data = True
-    settles_at(world, 30)
+    wait_for_served_offset(world, 30)
     world.target.rollback(early.epoch, {"p": ((10, 20),)}, dry_run=False)
     world.train_to(50, saved=True)
     world.cluster.has_bad_data = False
@@ -267,7 +269,7 @@ def test_a_replica_that_is_added_during_a_pause_serves_its_checkpoint(started):
     world.target.pause("publishing")
     world.train_to(40, saved=True)
     world.target.scale(replicas=2)
-    settles_at(world, 10, world.cluster.replica_instances[1].program.replica)
+    wait_for_served_offset(world, 10, world.cluster.replica_instances[1].program.replica)
 
 
 def test_pruning_keeps_the_checkpoint_of_a_pause_until_its_snapshot_is_saved(started):
@@ -283,7 +285,7 @@ def test_pruning_keeps_the_checkpoint_of_a_pause_until_its_snapshot_is_saved(sta
     assert pins(world) == []
     world.until(lambda: pins(world), "the snapshot is saved")
     restart_replica(world)
-    settles_at(world, 10)
+    wait_for_served_offset(world, 10)
 
 
 def test_frozen_server_respects_a_pause_and_other_readers_do_not(started, monkeypatch):
@@ -300,14 +302,14 @@ def test_frozen_server_respects_a_pause_and_other_readers_do_not(started, monkey
                 plan, plan.store_url, None, said.append, is_served=is_served
             )
             replica = checkpoint.read_replica(world.scheduler)
-        assert serves(world, offset, replica)
+        assert is_serving_offset(world, offset, replica)
     assert len(said) == 1
 
 
 def test_serving_record_keeps_the_released_format_while_publishing(started):
     world = started()
     fields = [3, "other", [["job", 250_000]], [["other", "text", "job.yaml", ".", None, 2]]]
-    released = seal_record(FileKind.SERVING, fields)
+    released = encode_record(FileKind.SERVING, fields)
     world.cluster.store.write(SERVING, [released])
     world.replace_coordinator()
     world.target.pause("publishing")
@@ -337,18 +339,18 @@ def test_promoted_model_respects_pauses_and_alarms(started):
     world.train_to(20, saved=True)
     world.target.pause("publishing")
     world.train_to(40, saved=True)
-    settles_at(world, 20, replica)
+    wait_for_served_offset(world, 20, replica)
     world.coordinator.holds.set_hold(Hold(("bad data",), 0, good))
-    settles_at(world, 10, replica)
+    wait_for_served_offset(world, 10, replica)
     world.coordinator.holds.set_hold(None)
     world.replace_coordinator()
     restart_replica(world)
     replica = challenger(world)
-    settles_at(world, 10, replica)
+    wait_for_served_offset(world, 10, replica)
     held = world.coordinator.job.publishing.others["other"]
     assert pins(world, store) == [f"held-by-job_{held.epoch}"]
     world.target.resume("publishing")
-    settles_at(world, 40, replica)
+    wait_for_served_offset(world, 40, replica)
     assert pins(world, store) == []
 
 

@@ -9,7 +9,7 @@ import pytest
 from tests.simulation.served import served_counts
 from tests.simulation.stream import expected_counts
 from trilith.cluster.fleet.running_job import RunningJob
-from trilith.cluster.status_page.incidents import Incidents
+from trilith.cluster.status_page.incidents import IncidentLog
 
 LENGTHS = {"p": 40}
 
@@ -58,13 +58,13 @@ def test_a_nudged_worker_stops_waiting_for_its_stream(idle):
 
 def test_table_statistics_are_fetched_after_training_or_every_five_seconds(idle):
     world = idle()
-    job = RunningJob(world.coordinator, Incidents(world.scheduler))
-    job.look = Mock(wraps=job.look)
+    job = RunningJob(world.coordinator, IncidentLog(world.scheduler))
+    job.refresh_table_stats = Mock(wraps=job.refresh_table_stats)
     for _ in range(4):
         job.snapshot()
         world.scheduler.sleep(2.0)
-    assert job.look.call_count == 2
+    assert job.refresh_table_stats.call_count == 2
     world.train_to(20)
     world.scheduler.sleep(0.5)
     job.snapshot()
-    assert job.look.call_count == 3
+    assert job.refresh_table_stats.call_count == 3

@@ -21,7 +21,7 @@ def test_a_large_rollback_commits_new_base_snapshots(make_world, standbys):
     world.target.reshard(3, dry_run=False)
     report = world.target.rollback(good.epoch, SKIPS, dry_run=False)
     assert world.coordinator.job.leaders.is_whole
-    old, new = map(world.coordinator.job.store.manifest_of, (good.epoch, report.epoch))
+    old, new = map(world.coordinator.job.store.manifest_at, (good.epoch, report.epoch))
     assert [chain.blocks for chain in new.shards] == [()] * 3
     assert (new.positions, new.event_ts_us, new.rows) == (old.positions, old.event_ts_us, old.rows)
     world.finish_and_check(SKIPS)
@@ -67,7 +67,7 @@ def test_deadlines_count_only_time_without_progress(make_world, monkeypatch, ope
     ]:
         monkeypatch.setattr(*limit, 2.0)
     monkeypatch.setattr("tests.cluster.coordinator.world.TIMEOUT_S", 2.0)
-    real = ShardServer._progress
+    real = ShardServer._progress_hook
 
     def slow(server, work):
         """Make the first piece of the work into six, which take a second each."""
@@ -91,7 +91,7 @@ def test_deadlines_count_only_time_without_progress(make_world, monkeypatch, ope
     }[operation]
     if operation == "start":
         world.coordinator.job.store.close()
-    monkeypatch.setattr(ShardServer, "_progress", slow)
+    monkeypatch.setattr(ShardServer, "_progress_hook", slow)
     if progresses:
         run()
     else:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.cluster.coordinator.scripted import Job, heartbeat, replica_heartbeat
 from trilith.base.clock import ManualClock
-from trilith.cluster.coordinator.heartbeats import Heartbeats
+from trilith.cluster.coordinator.heartbeats import HeartbeatHandler
 from trilith.cluster.coordinator.members import Members
 from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.ps.status import ReplicaStatus
@@ -40,12 +40,17 @@ def test_process_is_unresponsive_only_after_ten_seconds():
     members.record_replica(replica(1))
     for _ in range(10):
         clock.advance_s(1.0)
-        assert members.silent() == {}
-        assert (list(members.heard_within(10.0)), len(members.replicas(10.0))) == ([0], 1)
+        assert members.silent_processes() == {}
+        assert (list(members.recent_heartbeats(10.0)), len(members.replica_heartbeats(10.0))) == (
+            [0],
+            1,
+        )
     clock.advance_s(1.0)
-    assert members.silent() == dict.fromkeys(("worker-0", "replica-1"), "no heartbeat for 11 s")
-    assert (members.heard_within(10.0), members.replicas(10.0)) == ({}, [])
-    assert members.replicas() == [replica(1)]
+    assert members.silent_processes() == dict.fromkeys(
+        ("worker-0", "replica-1"), "no heartbeat for 11 s"
+    )
+    assert (members.recent_heartbeats(10.0), members.replica_heartbeats(10.0)) == ({}, [])
+    assert members.replica_heartbeats() == [replica(1)]
 
 
 def test_coordinator_pause_does_not_count_toward_worker_timeouts():
@@ -53,7 +58,7 @@ def test_coordinator_pause_does_not_count_toward_worker_timeouts():
     members = Members(clock)
     members.record(worker(0))
     clock.advance_s(600.0)
-    assert members.silent() == {}
+    assert members.silent_processes() == {}
 
 
 def test_removed_processes_are_forgotten_but_their_examples_are_kept():
@@ -62,10 +67,13 @@ def test_removed_processes_are_forgotten_but_their_examples_are_kept():
         for number in range(3):
             members.record(worker(number, examples=10))
             members.record_replica(replica(number))
-        assert len(members.workers()) == len(members.replicas()) in (3, 1)
+        assert len(members.worker_heartbeats()) == len(members.replica_heartbeats()) in (3, 1)
         members.resize(1, 1)
-        assert (list(members.workers()), members.replicas()) == ([0], [replica(0)])
-    assert members.merged().examples == 30
+        assert (list(members.worker_heartbeats()), members.replica_heartbeats()) == (
+            [0],
+            [replica(0)],
+        )
+    assert members.merged_state().examples == 30
 
 
 @pytest.mark.parametrize(
@@ -88,7 +96,7 @@ def test_the_examples_of_each_assignment_are_counted_once(heartbeats, examples):
     members.reset(WorkerState(METRICS, examples=100), since=5)
     for sent in heartbeats:
         members.record(sent)
-    assert members.merged().examples == examples
+    assert members.merged_state().examples == examples
     assert members.progress() == (examples, 0)
 
 
@@ -96,18 +104,18 @@ def test_counted_offsets_never_decrease(scheduler):
     members = Members(scheduler)
     members.record(worker(0, counted={"p": 7, "q": 0}, event_ts_us=3))
     members.record(worker(1, counted={"p": 5}, event_ts_us=9))
-    assert (members.counted, members.progress()) == ({"p": 7, "q": 0}, (0, 9))
-    assert members.wait_counted({"p": 7, "unread": 0}, 0.0)
-    assert members.wait_counted({"p": 6}, 0.0)
-    assert not members.wait_counted({"p": 8}, 0.0)
-    assert not members.wait_counted({"unread": 1}, 0.0)
+    assert (members.counted_positions, members.progress()) == ({"p": 7, "q": 0}, (0, 9))
+    assert members.wait_for_metrics({"p": 7, "unread": 0}, 0.0)
+    assert members.wait_for_metrics({"p": 6}, 0.0)
+    assert not members.wait_for_metrics({"p": 8}, 0.0)
+    assert not members.wait_for_metrics({"unread": 1}, 0.0)
 
 
-def assigned(**train):
+def make_assigned_job(**train):
     """Return a job whose only worker has its partitions, and the state of its training."""
     job = Job(ManualClock(5_000_000), workers=1, **train)
-    job.beat()
-    job.ownership.review()
+    job.send_heartbeat()
+    job.ownership.rebalance()
     return job, TrainingState(job)
 
 
@@ -125,9 +133,11 @@ def assigned(**train):
     ],
 )
 def test_training_is_finished_only_on_the_current_assignment_and_leaders(changes, is_finished):
-    job, training = assigned()
+    job, training = make_assigned_job()
     version = job.leaders.routing_table.version
-    job.beat(**{"phase": "finished", "generation": 2, "routing_version": version} | changes)
+    job.send_heartbeat(
+        **{"phase": "finished", "generation": 2, "routing_version": version} | changes
+    )
     assert (training.is_finished, training.has_read_all) == (is_finished, is_finished)
     job.ownership.returned = {"retired"}
     assert not training.is_finished
@@ -137,9 +147,9 @@ def test_empty_source_is_finished_once_listed_and_all_shards_have_leaders():
     job = Job(ManualClock(), names="")
     training = TrainingState(job)
     assert not training.is_finished
-    job.ownership.review()
+    job.ownership.rebalance()
     assert training.is_finished
-    job.leaders.vacate(0)
+    job.leaders.remove_leader(0)
     assert not training.is_finished
 
 
@@ -154,8 +164,8 @@ def test_empty_source_is_finished_once_listed_and_all_shards_have_leaders():
     ],
 )
 def test_only_a_failure_of_the_current_assignment_counts(phase, generation, has_failed):
-    job, training = assigned()
-    job.beat(phase=phase, generation=generation, error=ValueError())
+    job, training = make_assigned_job()
+    job.send_heartbeat(phase=phase, generation=generation, error=ValueError())
     assert (training.failure is not None, training.has_unusable_data) == (has_failed, False)
 
 
@@ -184,21 +194,24 @@ def test_a_run_with_too_many_invalid_records_is_not_saved_in_its_first_minute(
 
 def heartbeats_of(job):
     supervisor, checkpoints = Mock(), SimpleNamespace(state_request=3, is_cutting=False)
-    return Heartbeats(job, supervisor, checkpoints, Mock()), supervisor
+    return HeartbeatHandler(job, supervisor, checkpoints, Mock()), supervisor
 
 
 def test_a_worker_gets_the_state_of_its_assignment_until_it_confirms_it():
     job = Job(ManualClock(), workers=1)
     job.members.reset(WorkerState(METRICS, examples=9), 0)
     heartbeats, _ = heartbeats_of(job)
-    assert (heartbeats.of_worker(heartbeat()).assignment, job.lifecycle.woken.is_set()) == (
+    assert (
+        heartbeats.on_worker_heartbeat(heartbeat()).assignment,
+        job.lifecycle.woken.is_set(),
+    ) == (
         None,
         True,
     )
-    job.ownership.review()
+    job.ownership.rebalance()
     job.lifecycle.woken.clear()
     for generation in (None, 1, 2, 3):
-        desired = heartbeats.of_worker(heartbeat(generation=generation))
+        desired = heartbeats.on_worker_heartbeat(heartbeat(generation=generation))
         assert (desired.assignment.state is None, desired.state_request, desired.stop) == (
             generation == 2,
             3,
@@ -206,12 +219,12 @@ def test_a_worker_gets_the_state_of_its_assignment_until_it_confirms_it():
         )
     assert not job.lifecycle.woken.is_set()
     for job.processes[0] in ("another", "second"):
-        heartbeats.of_worker(heartbeat(process=job.processes[0]))
+        heartbeats.on_worker_heartbeat(heartbeat(process=job.processes[0]))
         assert job.lifecycle.woken.is_set()
         job.lifecycle.woken.clear()
     heartbeats.end()
-    assert heartbeats.of_worker(heartbeat()).stop
-    assert heartbeats.of_replica(replica_heartbeat()).stop
+    assert heartbeats.on_worker_heartbeat(heartbeat()).stop
+    assert heartbeats.on_replica_heartbeat(replica_heartbeat()).stop
 
 
 @pytest.mark.parametrize(
@@ -219,18 +232,21 @@ def test_a_worker_gets_the_state_of_its_assignment_until_it_confirms_it():
 )
 def test_a_surplus_replaced_or_incompatible_worker_is_not_recorded(sent):
     job = Job(ManualClock(), workers=1)
-    desired = heartbeats_of(job)[0].of_worker(sent)
-    assert (desired.routing_table, job.members.workers()) == (job.leaders.routing_table, {})
+    desired = heartbeats_of(job)[0].on_worker_heartbeat(sent)
+    assert (desired.routing_table, job.members.worker_heartbeats()) == (
+        job.leaders.routing_table,
+        {},
+    )
 
 
 def test_only_shards_with_a_leader_are_suspected():
     job = Job(ManualClock(), workers=1, shards=2)
     heartbeats, supervisor = heartbeats_of(job)
-    job.leaders.vacate(0)
-    heartbeats.of_worker(heartbeat())
-    supervisor.suspect.assert_not_called()
-    heartbeats.of_worker(heartbeat(suspects=(0, 1, 2, 3)))
-    assert list(supervisor.suspect.call_args.args[0]) == [1]
+    job.leaders.remove_leader(0)
+    heartbeats.on_worker_heartbeat(heartbeat())
+    supervisor.report_unresponsive.assert_not_called()
+    heartbeats.on_worker_heartbeat(heartbeat(suspects=(0, 1, 2, 3)))
+    assert list(supervisor.report_unresponsive.call_args.args[0]) == [1]
 
 
 def test_replica_with_mismatched_code_gets_no_leaders_and_is_reported_once():
@@ -242,11 +258,13 @@ def test_replica_with_mismatched_code_gets_no_leaders_and_is_reported_once():
         ("a", "an older", 2),
         ("c", "older", 3),
     ):
-        desired = heartbeats.of_replica(replica_heartbeat(process=process, fingerprint=code))
+        desired = heartbeats.on_replica_heartbeat(
+            replica_heartbeat(process=process, fingerprint=code)
+        )
         assert (desired.routing_table.leaders, len(job.messages)) == ((None, None), messages)
-    assert job.members.replicas() == []
-    assert heartbeats.of_replica(replica_heartbeat()).routing_table.is_whole
-    assert job.compatibility.rejection("replica 0") is None
+    assert job.members.replica_heartbeats() == []
+    assert heartbeats.on_replica_heartbeat(replica_heartbeat()).routing_table.is_whole
+    assert job.compatibility.rejection_reason("replica 0") is None
 
 
 def test_only_heartbeats_with_new_examples_or_offsets_count_as_changes():
@@ -260,8 +278,8 @@ def test_only_heartbeats_with_new_examples_or_offsets_count_as_changes():
 
 def test_states_are_merged_again_only_after_a_heartbeat():
     members = Members(ManualClock())
-    assert (members.merged(), members.progress()) == (None, (0, 0))
+    assert (members.merged_state(), members.progress()) == (None, (0, 0))
     for number in range(3):
         members.record(worker(number, examples=2))
-        assert members.merged() is members.merged()
-        assert members.merged().examples == 2 * (number + 1)
+        assert members.merged_state() is members.merged_state()
+        assert members.merged_state().examples == 2 * (number + 1)

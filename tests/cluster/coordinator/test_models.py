@@ -9,9 +9,9 @@ from tests.simulation.challenger import NAME, SOURCE
 from tests.simulation.threads import Thread
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
 from trilith.cluster.coordinator import model_scores
-from trilith.cluster.coordinator.model_scores import compared
+from trilith.cluster.coordinator.model_scores import compare_with_live
 from trilith.cluster.coordinator.operations import models
-from trilith.cluster.coordinator.trainers import Trainers
+from trilith.cluster.coordinator.trainers import TrainerMonitors
 from trilith.ps.store.names import SERVING
 from trilith.serving.server.served_models import ModelsReport, ModelStatus
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
@@ -47,10 +47,10 @@ def report(world, monkeypatch, *replicas):
     """Make each replica report these statuses of the challenger, beside a live model at 100 s."""
     live = ModelStatus("job", True, 0.0, 100_000_000, 0, 0)
     reports = [ModelsReport(99, "", (live, status) if status else (live,)) for status in replicas]
-    monkeypatch.setattr(models, "_reports", lambda _: reports)
+    monkeypatch.setattr(models, "_replica_reports", lambda _: reports)
 
 
-def at(seconds, *, ready=True, fault=None, age_s=None, answers=0):
+def model_status_at(seconds, *, ready=True, fault=None, age_s=None, answers=0):
     return ModelStatus(NAME, ready, age_s, int(seconds * 1e6), 0, answers, fault)
 
 
@@ -78,7 +78,7 @@ def test_live_and_primary_models_cannot_be_removed(world, monkeypatch):
         add(world, NAME)
     with pytest.raises(SpecError, match="job is the live model"):
         world.target.share_model("job", 0.1)
-    report(world, monkeypatch, at(100))
+    report(world, monkeypatch, model_status_at(100))
     served = world.target.promote(NAME, max_behind_s=0.0)
     assert [(model.name, model.label, model.share) for model in served] == [
         (NAME, "live", 0.5),
@@ -99,31 +99,43 @@ def test_model_is_promoted_only_if_up_to_date_on_every_replica(world, monkeypatc
     add(world, NAME)
     for replicas, why in (
         ([], "ready on 0 of 0 replicas; it is still loading"),
-        ([at(100), None], "ready on 1 of 2 replicas; it is still loading"),
-        ([at(100), at(100, ready=False, fault="no disk")], "ready on 1 of 2 replicas: no disk"),
-        ([at(100), at(0)], "has not trained on anything"),
-        ([at(100), at(39)], "is 61 s of event time behind .* catches up, or .* --max-behind 62s"),
+        ([model_status_at(100), None], "ready on 1 of 2 replicas; it is still loading"),
+        (
+            [model_status_at(100), model_status_at(100, ready=False, fault="no disk")],
+            "ready on 1 of 2 replicas: no disk",
+        ),
+        ([model_status_at(100), model_status_at(0)], "has not trained on anything"),
+        (
+            [model_status_at(100), model_status_at(39)],
+            "is 61 s of event time behind .* catches up, or .* --max-behind 62s",
+        ),
     ):
         report(world, monkeypatch, *replicas)
         with pytest.raises(SpecError, match=why):
             world.target.promote(NAME, max_behind_s=60.0)
-    report(world, monkeypatch, at(100), at(40))
+    report(world, monkeypatch, model_status_at(100), model_status_at(40))
     assert world.target.promote(NAME, max_behind_s=60.0)[0].name == NAME
 
 
 def test_a_promotion_waits_30_seconds_for_a_replica_that_does_not_switch(world, monkeypatch):
     world.cluster.replica_instances[0].kill()
     add(world, NAME)
-    stuck = [ModelsReport(1, "", (at(100),))]
-    monkeypatch.setattr(models, "_reports", lambda _: stuck)
+    stuck = [ModelsReport(1, "", (model_status_at(100),))]
+    monkeypatch.setattr(models, "_replica_reports", lambda _: stuck)
     with pytest.raises(JobBusyError, match="not every replica has switched within 30 s"):
         world.target.promote(NAME, max_behind_s=0.0)
 
 
 def test_listed_model_shows_the_worst_metrics_of_its_replicas(world, monkeypatch):
     add(world, NAME)
-    loading = at(1, ready=False, fault="no disk", age_s=99.0)
-    report(world, monkeypatch, at(90, age_s=2.0, answers=3), at(70, answers=4), loading)
+    loading = model_status_at(1, ready=False, fault="no disk", age_s=99.0)
+    report(
+        world,
+        monkeypatch,
+        model_status_at(90, age_s=2.0, answers=3),
+        model_status_at(70, answers=4),
+        loading,
+    )
     own, other = world.target.models()
     assert (other.ready, other.behind_s, other.age_s, other.answers) == (2, 30.0, 2.0, 7)
     assert (other.fault, own.fault, own.behind_s, own.age_s) == ("no disk", None, 0.0, 0.0)
@@ -139,14 +151,14 @@ def test_unreadable_model_after_a_restart_is_reported_once_and_retried(world):
     choice = world.replace_coordinator().models
     world.scheduler.sleep(11.0)
     assert [model.fault for model in world.target.models()[2:]] == ["its store is empty", None]
-    assert [name for name in "abc" if choice.followed(name)] == ["a", "c"]
+    assert [name for name in "abc" if choice.followed_model(name)] == ["a", "c"]
     assert sum("model b cannot be served" in message for message in world.messages) == 1
     assert choice.record.version == 3
     world.unreadable = set()
     world.scheduler.sleep(10.0)
     assert (choice.faults, choice.record.version) == ({}, 4)
-    assert choice.reported(ModelsReport(4)) is None
-    followed = choice.reported(ModelsReport(3)).followed
+    assert choice.models_for_replica(ModelsReport(4)) is None
+    followed = choice.models_for_replica(ModelsReport(3)).followed
     assert sorted(model.name for model in followed) == ["a", "b", "c"]
 
 
@@ -159,20 +171,20 @@ def test_corrupt_model_list_falls_back_to_the_primary_model(world):
 
 
 def test_a_trainer_whose_store_stops_responding_becomes_unknown(world):
-    trainers = Trainers(world.scheduler, world.coordinator.job.lifecycle.stopped)
+    trainers = TrainerMonitors(world.scheduler, world.coordinator.job.lifecycle.stopped)
     model = world.cluster.challenger.model(SOURCE)
     store = world.cluster.challenger.store = world.cluster.store  # it has a lease
-    assert trainers.of(NAME) is None
-    trainers.follow([model])
+    assert trainers.trainer_of(NAME) is None
+    trainers.monitor([model])
     world.scheduler.sleep(0.5)
     store.is_down = True
     for seconds, state in ((9.0, "alive"), (1.0, "unknown")):
         world.scheduler.sleep(seconds)
-        assert (trainers.of(NAME).state, trainers.of("absent")) == (state, None)
+        assert (trainers.trainer_of(NAME).state, trainers.trainer_of("absent")) == (state, None)
     store.is_down = False
-    world.until(lambda: trainers.of(NAME).state != "unknown", "the store responds")
-    trainers.follow([])
-    assert trainers.of(NAME) is None
+    world.until(lambda: trainers.trainer_of(NAME).state != "unknown", "the store responds")
+    trainers.monitor([])
+    assert trainers.trainer_of(NAME) is None
 
 
 def windows(*scores, examples=1):
@@ -182,25 +194,27 @@ def windows(*scores, examples=1):
         count = examples + second % 2
         ones = np.ones(count, np.float32)
         metrics.update(ones * score, ones, np.full(count, second * 1_000_000))
-    return model_scores._closed(metrics)
+    return model_scores._closed_windows(metrics)
 
 
 def test_models_are_compared_only_on_windows_with_the_same_examples():
-    score = compared(windows(0.5, 0.25, 0.1), windows(0.25, 0.5))
+    score = compare_with_live(windows(0.5, 0.25, 0.1), windows(0.25, 0.5))
     assert (score.examples, score.margin) == (3, None)
     assert score.log_loss == pytest.approx(5 * np.log(2) / 3, rel=1e-5)
     assert score.difference == pytest.approx(np.log(2) / 3, rel=1e-5)
-    assert compared(windows(0.5), windows(0.5, examples=2)) is None
-    assert compared(windows(0.5, examples=2), windows(0.5)) is None
+    assert compare_with_live(windows(0.5), windows(0.5, examples=2)) is None
+    assert compare_with_live(windows(0.5, examples=2), windows(0.5)) is None
 
 
 def test_margin_of_error_needs_at_least_twenty_windows():
     scores = [0.25, 0.5] * 10
-    assert compared(windows(*scores[:19]), windows(*[0.5] * 19)).margin is None
-    margin = compared(windows(*scores, examples=100), windows(*[0.5] * 20, examples=100)).margin
+    assert compare_with_live(windows(*scores[:19]), windows(*[0.5] * 19)).margin is None
+    margin = compare_with_live(
+        windows(*scores, examples=100), windows(*[0.5] * 20, examples=100)
+    ).margin
     # Student's t with 13 degrees of freedom, times the standard error from successive differences.
     assert margin == pytest.approx(2.16 * np.log(2) / np.sqrt(2 * 20), rel=0.01)
-    assert compared(windows(*scores, 0.5), windows(*scores, 0.5)).margin == 0
+    assert compare_with_live(windows(*scores, 0.5), windows(*scores, 0.5)).margin == 0
 
 
 def test_no_thread_of_a_job_keeps_its_process_alive(world, monkeypatch):

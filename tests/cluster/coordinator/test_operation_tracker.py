@@ -10,7 +10,7 @@ from tests.cluster.coordinator.world import NEVER_S, TIMEOUT_S
 from tests.simulation.threads import Event, ThreadPoolExecutor
 from trilith.base.clock import ManualClock
 from trilith.base.errors import JobBusyError, NoCheckpointError, OperationCancelledError, SpecError
-from trilith.cluster.coordinator.operation_tracker import TURN_S, Operations
+from trilith.cluster.coordinator.operation_tracker import TURN_S, OperationTracker
 from trilith.ps.store.serving_record import ModelSource, ServingRecord
 
 if TYPE_CHECKING:
@@ -192,7 +192,7 @@ def test_a_traffic_share_cannot_be_cancelled_while_it_is_written(
         with pytest.raises(JobBusyError, match="is already changing the job"):
             target.cancel()
 
-    monkeypatch.setattr(world.coordinator.job.store, "keep_serving", write)
+    monkeypatch.setattr(world.coordinator.job.store, "save_serving_record", write)
     target.share_model("other", 0.5)
     assert choice.record.shares == {"other": 0.5}
 
@@ -207,21 +207,21 @@ def test_stop_cancels_waiting_operations(make_world: Callable[..., World]) -> No
 
 def test_an_operation_waits_for_another_until_a_timeout(scheduler: Scheduler) -> None:
     messages, released, pool = list[str](), Event(), ThreadPoolExecutor(2)
-    operations = Operations(scheduler, messages.append)
+    operations = OperationTracker(scheduler, messages.append)
 
     def roll_back() -> None:
         with (
-            operations.begun("rollback to epoch 7") as operation,
-            operations.alone(operation, "rolling back"),
+            operations.track("rollback to epoch 7") as operation,
+            operations.exclusive(operation, "rolling back"),
         ):
             released.wait()
 
     def expire() -> str:
-        with operations.begun("expire") as operation, operations.alone(operation, None):
+        with operations.track("expire") as operation, operations.exclusive(operation, None):
             return "expired"
 
     def is_waiting() -> bool:
-        reasons = [operation.waits_for for operation in operations.listed()]
+        reasons = [operation.waits_for for operation in operations.list_running()]
         return reasons == [None, "rollback to epoch 7 to end"]
 
     first = pool.submit(roll_back)
@@ -240,34 +240,34 @@ def test_an_operation_waits_for_another_until_a_timeout(scheduler: Scheduler) ->
     released.set()
     assert first.result() is None
     assert third.result() == "expired"
-    assert operations.listed() == ()
+    assert operations.list_running() == ()
     assert operations.state is None
 
 
 def test_cancel_chooses_the_later_of_two_operations_with_one_name(scheduler: Scheduler) -> None:
-    operations = Operations(scheduler, scheduler.log)
+    operations = OperationTracker(scheduler, scheduler.log)
 
     def fail_over() -> None:
         with (
-            operations.begun("failover of shard 1") as operation,
-            operations.alone(operation, None),
+            operations.track("failover of shard 1") as operation,
+            operations.exclusive(operation, None),
         ):
             raise AssertionError("the second operation got the lock")
 
-    with operations.begun("failover of shard 1") as first, operations.alone(first, None):
-        first.changes()
+    with operations.track("failover of shard 1") as first, operations.exclusive(first, None):
+        first.mark_uncancelable()
         second = ThreadPoolExecutor(1).submit(fail_over)
-        assert scheduler.until(lambda: len(operations.listed()) == 2, TIMEOUT_S)
+        assert scheduler.until(lambda: len(operations.list_running()) == 2, TIMEOUT_S)
         assert operations.cancel("failover of shard 1").cancellable
         with pytest.raises(OperationCancelledError):
             second.result()
 
 
 def test_an_operation_that_arrives_during_a_stop_cannot_change_the_job() -> None:
-    operations = Operations(ManualClock(), lambda _: None)
+    operations = OperationTracker(ManualClock(), lambda _: None)
     with (
-        operations.last("stop"),
-        operations.begun("rollback") as late,
+        operations.track_shutdown("stop"),
+        operations.track("rollback") as late,
         pytest.raises(OperationCancelledError, match="the job is stopping"),
     ):
-        late.changes()
+        late.mark_uncancelable()

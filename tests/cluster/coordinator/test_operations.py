@@ -156,7 +156,7 @@ def test_an_operation_that_outlasts_the_coordinator_fails_with_a_reason(
     coordinator = world.start()
     world.train_past(10)
     coordinator.stop()
-    coordinator.leadership.ensure(0)
+    coordinator.leadership.ensure_leader(0)
     coordinator.job.fanout.submit(lambda: pytest.fail("it ran after the stop"))
     with pytest.raises(JobBusyError, match="has ended"):
         world.target.failover(0)
@@ -223,6 +223,6 @@ def test_merged_blocks_survive_a_failover_a_reshard_and_a_rollback(
     world.target.reshard(3, dry_run=False)
     world.target.rollback(merged.at.epoch, {}, dry_run=False)
     world.train_to(None)
-    world.until(lambda: world.checker.replicas_hold({}), "the replica has all records")
+    world.until(lambda: world.checker.replicas_serve_all({}), "the replica has all records")
     world.finish_and_check()
     world.checker.check_retained()

@@ -22,21 +22,21 @@ if TYPE_CHECKING:
 
 
 def test_heartbeats_slow_down_beyond_32_workers_without_causing_timeouts() -> None:
-    assert pace.beat_s(32) == 0.25
-    assert pace.beat_s(256) == 4.8
-    assert pace.beat_s(1_024) < SILENT_S / 2
+    assert pace.heartbeat_s(32) == 0.25
+    assert pace.heartbeat_s(256) == 4.8
+    assert pace.heartbeat_s(1_024) < SILENT_S / 2
 
 
 def test_checkpoints_and_reviews_slow_down_with_the_heartbeats() -> None:
-    assert (pace.checkpoint_s(32, 0.1), pace.review_s(32)) == (0.1, 0.0)
-    assert (pace.checkpoint_s(256, 1.0), pace.review_s(256)) == (12.0, 1.5)
-    assert pace.checkpoint_s(256, 60.0) == 60.0
+    assert (pace.checkpoint_interval_s(32, 0.1), pace.review_interval_s(32)) == (0.1, 0.0)
+    assert (pace.checkpoint_interval_s(256, 1.0), pace.review_interval_s(256)) == (12.0, 1.5)
+    assert pace.checkpoint_interval_s(256, 60.0) == 60.0
 
 
 def test_seals_and_polls_slow_down_only_beyond_16_shards() -> None:
-    assert (pace.seal_s(16, 0.05), pace.poll_s(16)) == (0.05, 0.0)
-    assert (pace.seal_s(64, 0.25), pace.poll_s(64)) == (1.0, 4.0)
-    assert pace.seal_s(64, 5.0) == 5.0
+    assert (pace.seal_interval_s(16, 0.05), pace.shard_poll_interval_s(16)) == (0.05, 0.0)
+    assert (pace.seal_interval_s(64, 0.25), pace.shard_poll_interval_s(64)) == (1.0, 4.0)
+    assert pace.seal_interval_s(64, 5.0) == 5.0
 
 
 def test_job_with_slow_heartbeats_saves_its_counts(
@@ -69,22 +69,22 @@ def test_a_status_may_lag_only_while_many_workers_train() -> None:
             members.record(replace(heartbeat, state=WorkerState(metrics, examples=examples)))
 
     report(1)
-    assert members.recently_merged().examples == 40
+    assert members.cached_merged_state().examples == 40
     report(2)
-    assert members.recently_merged().examples == 40
-    assert members.merged().examples == 80
+    assert members.cached_merged_state().examples == 40
+    assert members.merged_state().examples == 80
     report(3)
-    clock.advance_s(pace.metrics_age_s(40))
-    assert members.recently_merged().examples == 120
+    clock.advance_s(pace.max_metrics_age_s(40))
+    assert members.cached_merged_state().examples == 120
     report(4, "held")
-    assert members.recently_merged().examples == 160
+    assert members.cached_merged_state().examples == 160
     members.reset(None, 1)
     report(5)
-    assert members.recently_merged().examples == 200
+    assert members.cached_merged_state().examples == 200
 
 
 def test_job_intervals_grow_with_job_size():
-    assert [pace.beat_s(workers) for workers in (1, 33, 100)] == [0.25, 0.66, 2]
-    assert [pace.review_s(workers) for workers in (1, 50)] == [0, 0.5]
-    assert [pace.poll_s(shards) for shards in (1, 17)] == [0, 17 / 16]
-    assert [pace.metrics_age_s(workers) for workers in (1, 4, 5, 40)] == [0, 0, 0.25, 2]
+    assert [pace.heartbeat_s(workers) for workers in (1, 33, 100)] == [0.25, 0.66, 2]
+    assert [pace.review_interval_s(workers) for workers in (1, 50)] == [0, 0.5]
+    assert [pace.shard_poll_interval_s(shards) for shards in (1, 17)] == [0, 17 / 16]
+    assert [pace.max_metrics_age_s(workers) for workers in (1, 4, 5, 40)] == [0, 0, 0.25, 2]

@@ -22,14 +22,16 @@ class Training:
             self.examples += 20 * BATCH
             self.time_us += round(20 * 60e6 / density)
             self.parallelism.observe(self.examples, self.time_us)
-            found.append(self.parallelism.limit(8).workers)
+            found.append(self.parallelism.worker_limit(8).workers)
         return found
 
 
 @pytest.mark.parametrize(("batch_size", "age"), [(8, 8_192), (BATCH, AGE), (65_536, 1 << 22)])
 def test_active_workers_double_as_training_progresses(batch_size, age):
     ages = [0, 2 * age - 1, 2 * age, 4 * age, 6 * age - 1, 6 * age]
-    limits = [Training(examples, batch_size=batch_size).parallelism.limit(6) for examples in ages]
+    limits = [
+        Training(examples, batch_size=batch_size).parallelism.worker_limit(6) for examples in ages
+    ]
     assert [limit.workers for limit in limits] == [1, 1, 2, 4, 4, 6]
     assert limits[3].reason == f"the model is young; more workers start at {6 * age:,} examples"
     assert not limits[-1].reason
@@ -38,7 +40,7 @@ def test_active_workers_double_as_training_progresses(batch_size, age):
 def test_sparse_stream_gets_one_worker_per_batch_per_minute():
     training = Training()
     assert training.active_after(2.5) == [2]
-    assert "sparse" in training.parallelism.limit(8).reason
+    assert "sparse" in training.parallelism.worker_limit(8).reason
     assert Training(max_drift_s=600.0).active_after(2.5) == [8]
 
 
@@ -58,7 +60,7 @@ def test_rollback_resets_the_worker_ramp_up():
 
 
 def test_threads_are_limited_to_the_cpus():
-    assert Training(cpus=3).parallelism.limit(8) == (3, "this process can use 3 CPU(s)")
+    assert Training(cpus=3).parallelism.worker_limit(8) == (3, "this process can use 3 CPU(s)")
 
 
 def test_all_workers_are_active_on_request():
@@ -71,7 +73,7 @@ def test_density_is_sampled_over_at_least_sixteen_batches(batches, active):
     training.parallelism.observe(
         training.examples + int(batches * BATCH), training.time_us + 10**10
     )
-    assert training.parallelism.limit(8).workers == active
+    assert training.parallelism.worker_limit(8).workers == active
 
 
 @pytest.mark.parametrize(
@@ -80,15 +82,15 @@ def test_density_is_sampled_over_at_least_sixteen_batches(batches, active):
 def test_all_workers_are_active_if_each_gets_a_batch_in_a_minute(density, workers, active):
     training = Training()
     training.active_after(density)
-    assert training.parallelism.limit(workers).workers == active
+    assert training.parallelism.worker_limit(workers).workers == active
 
 
 def test_unknown_or_earlier_event_times_do_not_make_a_stream_sparse():
     parallelism = Parallelism(TrainSection(batch_size=BATCH), None)
-    assert parallelism.limit(8) == (
+    assert parallelism.worker_limit(8) == (
         1,
         f"the model is young; more workers start at {2 * AGE:,} examples",
     )
     for number, time_us in enumerate((0, 0, 10**15, 10**15 - 1, 10**14), 100):
         parallelism.observe(number * AGE, time_us)
-        assert parallelism.limit(8).workers == 8
+        assert parallelism.worker_limit(8).workers == 8

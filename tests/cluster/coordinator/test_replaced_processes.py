@@ -34,7 +34,7 @@ def test_replicas_follow_a_former_leader_that_leads_again(make_world: Callable[.
     world.leader(0).kill()
     world.until(lambda: world.leader(0) is former, "the former leader leads again")
     world.train_to(None)
-    world.until(lambda: world.checker.replicas_hold({}), "the replica has the whole stream")
+    world.until(lambda: world.checker.replicas_serve_all({}), "the replica has the whole stream")
     world.finish_and_check()
 
 
@@ -44,8 +44,12 @@ def test_heartbeats_of_a_replaced_worker_are_ignored(make_world: Callable[..., W
     world.train_past(10)
     replaced = instance.process
     instance.start()
-    world.until(lambda: job.ownership.live().get(0, replaced) != replaced, "its successor is up")
-    assert not world.scheduler.until(lambda: job.members.worker(0).process == replaced, 3.0, 0.01)
+    world.until(
+        lambda: job.ownership.live_workers().get(0, replaced) != replaced, "its successor is up"
+    )
+    assert not world.scheduler.until(
+        lambda: job.members.last_heartbeat(0).process == replaced, 3.0, 0.01
+    )
     world.finish_and_check()
 
 

@@ -10,17 +10,17 @@ from tests.ps.store.manifests import make_manifest
 from tests.simulation.stream import TABLE, expected_counts
 from trilith.base.errors import NoCheckpointError, ShardUnavailableError, SpecError
 from trilith.cluster.coordinator.operations import snapshot
-from trilith.cluster.coordinator.reports import ScaleReport, first_reasons
+from trilith.cluster.coordinator.reports import ScaleReport, summarize_reasons
 from trilith.cluster.coordinator.status import standby_faults, unusable_processes
 from trilith.cluster.coordinator.stream_state import (
-    metrics_of,
-    reset_metrics_notes,
-    summary_of,
+    describe_metric_resets,
+    restore_metrics,
+    summarize_metrics,
     uneven_partitions,
 )
 from trilith.ps.store.manifest import ShardChain
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.state import WorkerState, state_in
+from trilith.worker.state import WorkerState, read_worker_state
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_status_is_reported_for_each_job_state(started):
     world.target.pause("training")
     assert (world.target.status().state, world.target.status().examples_per_s) == ("paused", 0.0)
     world.target.resume("training")
-    world.coordinator.job.leaders.vacate(0)
+    world.coordinator.job.leaders.remove_leader(0)
     assert world.target.state() == "failing over"
     world.wait_for_leaders().stop()
     assert (world.target.status().state, world.target.status().examples_per_s) == ("stopped", 0.0)
@@ -96,7 +96,7 @@ def test_one_failed_checkpoint_does_not_mark_the_store_as_failing(started):
         world.coordinator.checkpoints.commit_all()
         assert (store.status().state, store.status().last_error) == ("ok", None)
     assert states == [("ok", "no space"), *[("failing", "no space")] * 2] * 2
-    with store.attempt():
+    with store.timed_call():
         for seconds, state in ((9.9, "ok"), (0.2, "failing")):
             world.scheduler.sleep(seconds)
             assert store.status().state == state
@@ -118,7 +118,7 @@ def test_inspection_adds_up_all_shards(started):
     (found,) = world.target.inspect_slot(slot, TABLE, 4)
     assert (found.rows, len(found.examples), found.newest_seen_s) == (10, 4, 10)
     assert world.target.expire(dry_run=True) == world.target.expire() == {TABLE: 0}
-    world.coordinator.job.leaders.vacate(1)
+    world.coordinator.job.leaders.remove_leader(1)
     with pytest.raises(ShardUnavailableError, match="shard 1"):
         world.target.tables()
 
@@ -200,10 +200,10 @@ def test_snapshot_names_and_pruning_are_reported(started):
     for offset in (10, 20, 30):
         world.train_to(offset)
         made.append(world.coordinator.checkpoints.commit().at.epoch)
-    assert snapshot.pin(store, "b", made[0] + 1, world.scheduler).epoch == made[1]
-    assert snapshot.pin(store, "a", made[1], world.scheduler).pinned_by == "a"
+    assert snapshot.pin_checkpoint(store, "b", made[0] + 1, world.scheduler).epoch == made[1]
+    assert snapshot.pin_checkpoint(store, "a", made[1], world.scheduler).pinned_by == "a"
     with pytest.raises(NoCheckpointError, match="at or after"):
-        snapshot.pin(store, "c", made[2] + 1, world.scheduler)
+        snapshot.pin_checkpoint(store, "c", made[2] + 1, world.scheduler)
     for name, why in (("a", "already exists"), ("last-good", "reserved"), ("a" * 101, "up to 100")):
         with pytest.raises(SpecError, match=why):
             world.target.create_snapshot(name)
@@ -241,7 +241,7 @@ def test_a_resumed_job_reports_where_it_continues(started):
     ],
 )
 def test_an_alarm_lists_three_reasons(reasons, text):
-    assert first_reasons(reasons) == text
+    assert summarize_reasons(reasons) == text
 
 
 @pytest.mark.parametrize(
@@ -253,12 +253,12 @@ def test_scaling_warns_only_of_workers_without_a_partition(partitions, warns):
 
 def test_unreadable_worker_state_resets_the_metrics_with_a_note():
     spec, broken = MetricsSpec(total_bins=2), WorkerState({"spec": "unreadable"})
-    assert state_in(make_manifest(1)) is None
-    assert reset_metrics_notes(None, spec) == [
+    assert read_worker_state(make_manifest(1)) is None
+    assert describe_metric_resets(None, spec) == [
         "all metrics, because the saved worker state is lost"
     ]
-    assert reset_metrics_notes(broken, spec)[0].startswith("all metrics (")
-    assert metrics_of(broken, spec).totals().examples == 0
+    assert describe_metric_resets(broken, spec)[0].startswith("all metrics (")
+    assert restore_metrics(broken, spec).totals().examples == 0
 
 
 def test_a_partition_is_uneven_if_any_shard_is_at_another_offset():
@@ -274,7 +274,7 @@ def test_a_summary_has_the_metrics_of_a_window_once_one_has_closed(spec):
     for second, score in enumerate((0.75, 0.25)):
         scores, times_us = np.array([score, 1 - score], np.float32), np.full(2, second * 1_000_000)
         metrics.update(scores, labels, times_us, records=np.full(2, second))
-        found.append(summary_of(metrics))
+        found.append(summarize_metrics(metrics))
     first, second = found
     recent = [name for name in first if name.startswith("window_")]
     assert ("window_mrr" in recent, "window_rmse" in recent) == (
@@ -288,6 +288,6 @@ def test_a_summary_has_the_metrics_of_a_window_once_one_has_closed(spec):
 
 
 def test_coverage_is_reported_only_in_total():
-    names = summary_of(ProgressiveMetrics(MetricsSpec(top_k=5, has_labels=False))).keys()
+    names = summarize_metrics(ProgressiveMetrics(MetricsSpec(top_k=5, has_labels=False))).keys()
     assert {"hr@5", "hr@5_margin", "window_hr@5", "coverage@5"} <= names
     assert not {"window_coverage@5", "auc", "served_share"} & names

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.cluster.coordinator.scripted import Job, seconds_of
+from tests.cluster.coordinator.scripted import Job, virtual_duration_s
 from tests.cluster.coordinator.world import NEVER_S
 from trilith.base.clock import ManualClock
 from trilith.base.errors import JobBusyError, NoStoreError, SpecError
@@ -49,7 +49,7 @@ def test_webhook_receives_the_reasons_and_checkpoint_of_a_hold(held):
         ("released", [], None),
     ]
     assert held.events[1]["text"] == "job: publishing resumes: the data is normal again"
-    assert CheckpointCatalog(held.cluster.store).survey().pins == {}
+    assert CheckpointCatalog(held.cluster.store).take_inventory().pins == {}
 
 
 @pytest.mark.parametrize("has_record", [True, False])
@@ -92,7 +92,7 @@ class Source:
     def read(self, *_):
         return iter(())
 
-    def keep(self, job, positions):
+    def retain_from(self, job, positions):
         self.kept = job, positions
 
 
@@ -115,7 +115,7 @@ def partitions(*, is_staged, history=("history@5/a",)):
 def test_a_job_resumes_in_the_stage_of_its_checkpoint(saved, names):
     found, _ = partitions(is_staged=True)
     found.stage = "live"
-    found.take_up(dict.fromkeys(saved, 1), 0, 1)
+    found.resume_at(dict.fromkeys(saved, 1), 0, 1)
     found.check()
     assert found.names(()) == names
 
@@ -123,7 +123,7 @@ def test_a_job_resumes_in_the_stage_of_its_checkpoint(saved, names):
 def test_stages_cannot_be_added_or_removed_and_need_a_history():
     for is_staged, saved, why in ((True, "a", "without stages"), (False, "live@5/a", "in stages")):
         with pytest.raises(SpecError, match=f"trained {why}"):
-            partitions(is_staged=is_staged)[0].take_up({saved: 1}, 0, 1)
+            partitions(is_staged=is_staged)[0].resume_at({saved: 1}, 0, 1)
     found, _ = partitions(is_staged=True, history=())
     with pytest.raises(SourceError, match="has no records"):
         found.check()
@@ -200,9 +200,9 @@ def test_only_a_fresh_start_repeats_the_warnings_and_writes_the_definition(make_
     cluster.plan = replace(
         cluster.plan, warnings=("a warning",), data_notes=lambda _: ["a note"], definition=first
     )
-    barrier = world.start().job.barrier.raise_()
+    barrier = world.start().job.barrier.request_pause()
     cluster.plan = replace(cluster.plan, definition=Definition("second", ""))
-    assert world.replace_coordinator().job.barrier.raise_() > barrier + 1_000_000
+    assert world.replace_coordinator().job.barrier.request_pause() > barrier + 1_000_000
     assert (world.messages, read_definition(cluster.store)) == (["a warning", "a note"], first)
 
 
@@ -217,16 +217,16 @@ def test_a_job_that_lacks_a_leader_names_the_shard_and_the_reason(make_world):
             JobBusyError,
             match=r"ready within 3 s: shard 1 has no leader yet: .*no process is running",
         ):
-            coordinator.wait_whole(3.0)
+            coordinator.wait_for_leaders(3.0)
 
-    assert seconds_of(world.scheduler, wait) == 3
+    assert virtual_duration_s(world.scheduler, wait) == 3
 
 
 def test_stage_change_relists_partitions_and_forgets_uneven_ones():
     job = Job(ManualClock(), workers=1)
     job.ownership._partitions, _ = partitions(is_staged=True)
     job.ownership.record_uneven(frozenset({"history@5/gone"}))
-    job.beat()
+    job.send_heartbeat()
     for stage, names in (
         (None, ("history@5/a", "history@5/gone")),
         ("history", ("history@5/a", "history@5/gone")),
@@ -234,7 +234,7 @@ def test_stage_change_relists_partitions_and_forgets_uneven_ones():
         ("history", ("history@5/a",)),
     ):
         job.ownership.revoke({}, None, stage=stage)
-        job.ownership.review()
+        job.ownership.rebalance()
         assert (job.assignment(0).partitions, job.ownership.is_in_history) == (
             names,
             stage != "live",

@@ -7,10 +7,10 @@ from trilith.base.errors import SpecError
 from trilith.cluster.coordinator.operations import retirement
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.diff import diff_checkpoints
-from trilith.ps.store.names import RETIRED, retired_in
-from trilith.ps.store.retired import with_retired
-from trilith.ps.store.verify import verify
-from trilith.worker.state import state_in
+from trilith.ps.store.names import RETIRED, retired_files
+from trilith.ps.store.retired import load_retired
+from trilith.ps.store.verify import verify_store
+from trilith.worker.state import read_worker_state
 
 A, B, C, D = FILES = [f"{name}.csv@{name * 12}" for name in "abcd"]
 
@@ -44,15 +44,18 @@ def retire(world):
 def test_only_the_sum_of_retired_offsets_stays_in_a_checkpoint(trained):
     world = trained(replicas=1)
     newest, store = retire(world), world.cluster.store
-    [file] = retired_in(newest.positions)
+    [file] = retired_files(newest.positions)
     assert newest.positions == {C: 5, D: 5, file: 10}
-    assert (state_in(newest).positions, state_in(newest).examples) == ({C: 5, D: 5}, 20)
+    assert (read_worker_state(newest).positions, read_worker_state(newest).examples) == (
+        {C: 5, D: 5},
+        20,
+    )
     assert A not in read_block(store, 0, newest.shards[0].cursor).owners
-    assert with_retired(store, newest.positions) == dict.fromkeys(FILES, 5)
+    assert load_retired(store, newest.positions) == dict.fromkeys(FILES, 5)
     list_only(world, *FILES)
     world.train_to(None)
-    world.until(lambda: world.checker.replicas_hold({}), "the replica has all records")
-    assert state_in(world.finish_and_check()).examples == 40
+    world.until(lambda: world.checker.replicas_serve_all({}), "the replica has all records")
+    assert read_worker_state(world.finish_and_check()).examples == 40
 
 
 @pytest.mark.parametrize("event", ["restart", "takeover", "failover", "reshard", "rollback"])
@@ -118,13 +121,13 @@ def test_offset_files_are_pruned_and_verified(trained):
     retire(world)
     list_only(world, *FILES)
     world.train_to(6, saved=True)
-    [file], store = retired_in(retire(world).positions), world.cluster.store
+    [file], store = retired_files(retire(world).positions), world.cluster.store
     world.coordinator.job.store.prune(dry_run=False)
     world.coordinator.stop()
     assert [info.name for info in store.list(RETIRED)] == [file]
-    assert not verify(store).problems
+    assert not verify_store(store).problems
     store.write(file, [b"damaged"])
-    found = verify(store)
+    found = verify_store(store)
     assert ([problem.name for problem in found.problems], found.newest_intact) == ([file], None)
 
 
@@ -133,7 +136,7 @@ def test_workers_read_the_stream_with_the_retired_offsets(trained, monkeypatch):
     world, learned = trained(), []
     retire(world)
     monkeypatch.setattr(
-        "trilith.job.opening.stream.resume", lambda _, offsets, __: learned.append(offsets)
+        "trilith.job.opening.stream.resume_source", lambda _, offsets, __: learned.append(offsets)
     )
     world.replace_coordinator()
     world.until(lambda: learned, "a worker opens the stream")

@@ -7,7 +7,7 @@ from tests.simulation.stream import counts_in, expected_counts, specs_for
 from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError
 from trilith.cluster.coordinator.context import Hold
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
-from trilith.ps.store.inventory import names_of
+from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.names import manifest_name
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.resume import ResumeSpec
@@ -56,7 +56,9 @@ def test_an_unaligned_checkpoint_is_restored_across_a_resharding(started, shards
     if paused:
         world.target.resume(paused)
     world.train_to(None)
-    world.until(lambda: world.checker.replicas_hold(skips), "the replica has all other records")
+    world.until(
+        lambda: world.checker.replicas_serve_all(skips), "the replica has all other records"
+    )
     world.finish_and_check(skips)
 
 
@@ -137,7 +139,7 @@ def test_a_damaged_checkpoint_is_rejected_before_any_shard_changes(started, erro
     world = started()
     target, store = checkpoint_at(world, 10), world.cluster.store
     world.target.reshard(3, dry_run=False)
-    name = names_of(target)[-1]
+    name = manifest_file_names(target)[-1]
     if error is NoCheckpointError:
         store.delete([name])
     else:

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.cluster.coordinator.scripted import Attempts, Job, hang, seconds_of
+from tests.cluster.coordinator.scripted import Attempts, Job, hang, virtual_duration_s
 from tests.ps.store.manifests import make_manifest
 from trilith.base.clock import ManualClock
 from trilith.base.errors import (
@@ -22,9 +22,9 @@ from trilith.base.errors import (
     StoreError,
     StoreUnavailableError,
 )
-from trilith.cluster.coordinator.holds import Holds
-from trilith.cluster.coordinator.leadership import Leadership
-from trilith.cluster.coordinator.operation_tracker import NO_REPORTER, Operations
+from trilith.cluster.coordinator.holds import HoldManager
+from trilith.cluster.coordinator.leadership import LeaderElector
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER, OperationTracker
 from trilith.cluster.coordinator.operations import (
     failover,
     inspection,
@@ -32,9 +32,9 @@ from trilith.cluster.coordinator.operations import (
     rollback,
     snapshot,
 )
-from trilith.cluster.coordinator.operations.retirement import Retirement
+from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
 from trilith.cluster.coordinator.reports import Operation
-from trilith.cluster.coordinator.skip_ranges import skips_from, skips_since
+from trilith.cluster.coordinator.skip_ranges import merge_skips, skips_since
 from trilith.cluster.coordinator.status import job_status, standby_faults
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.ingest.sources.passes import name_in_pass
@@ -72,53 +72,55 @@ def test_guard_skips_from_the_furthest_shard_to_now_and_keeps_later_skips():
             skips_since(Mock(), good, replace(present, skips=trained))
 
 
-def skipped(names, target, skips, passes=1, event_time=None):
+def skipped_ranges(names, target, skips, passes=1, event_time=None):
     job = Job(ManualClock(), names=names, passes=passes)
     job.plan.source, job.plan.examples = job.source, SimpleNamespace(event_time=event_time)
-    store = Mock(present=lambda: target, reading=lambda: nullcontext(Mock(survey=Inventory)))
-    return skips_from(job.plan, store, target, skips)
+    store = Mock(
+        present=lambda: target, reading=lambda: nullcontext(Mock(take_inventory=Inventory))
+    )
+    return merge_skips(job.plan, store, target, skips)
 
 
 def test_a_file_is_skipped_by_its_name_unless_several_partitions_have_it():
     first, second, other = "a.csv@aaaaaaaaaaaa", "a.csv@bbbbbbbbbbbb", "b.csv@cccccccccccc"
     target, ranges = checkpoint({"deleted": 1}, skips={other: ((7, 8),)}), ((1, 2),)
-    found = skipped([first, other], target, {"a.csv": ranges, "deleted": ranges})
+    found = skipped_ranges([first, other], target, {"a.csv": ranges, "deleted": ranges})
     assert found == {first: ranges, "deleted": ranges, other: ((7, 8),)}
     with pytest.raises(
         SpecError, match=f"several partitions 'a.csv'; choose from {first}, {second}$"
     ):
-        skipped([first, second, other], target, {"a.csv": ranges})
+        skipped_ranges([first, second, other], target, {"a.csv": ranges})
     for names, listed in (
         ("abcdefghij", "i, j$"),
         ("abcdefghijk", "j and 1 more$"),
         ("ab", "a, b$"),
     ):
         with pytest.raises(SpecError, match=listed):
-            skipped(names, target, {"z": ranges})
+            skipped_ranges(names, target, {"z": ranges})
 
 
 def test_records_that_any_pass_has_trained_on_cannot_be_skipped():
     later, ranges = name_in_pass("p", 1), ((4, 6),)
-    assert skipped("p", checkpoint({}), {later: ranges}, passes=2) == {later: ranges}
+    assert skipped_ranges("p", checkpoint({}), {later: ranges}, passes=2) == {later: ranges}
     with pytest.raises(SpecError, match="has no partition"):
-        skipped("p", checkpoint({}), {later: ranges})
+        skipped_ranges("p", checkpoint({}), {later: ranges})
     with pytest.raises(SpecError, match="4 to 5 of"):
-        skipped("p", checkpoint({later: 5}), {"p": ranges}, passes=2)
+        skipped_ranges("p", checkpoint({later: 5}), {"p": ranges}, passes=2)
 
 
 def test_event_times_cannot_be_skipped_without_a_time_column():
     clock, ranges = Mock(spec=OffsetClock), ((4, 6),)
-    assert skipped("p", checkpoint({}), {"p": ranges}, event_time=clock) == {"p": ranges}
+    assert skipped_ranges("p", checkpoint({}), {"p": ranges}, event_time=clock) == {"p": ranges}
     with pytest.raises(SpecError, match="no event_time column"):
-        skipped("p", checkpoint({}), {EVENT_TIME: ranges}, event_time=clock)
+        skipped_ranges("p", checkpoint({}), {EVENT_TIME: ranges}, event_time=clock)
 
 
-def retiring(deleted, error):
+def make_retirement(deleted, error):
     """Return a job with the offsets of deleted files, its retirement, and the attempts, which fail."""
     job = Job(ManualClock(5_000_000))
     attempts = Attempts(job.clock, error)
     job.store.newest = checkpoint({f"{number}.csv@{number:012x}": 1 for number in range(deleted)})
-    return job, Retirement(Mock(job=job, checkpoints=Mock(commit=attempts))), attempts
+    return job, OffsetRetirement(Mock(job=job, checkpoints=Mock(commit=attempts))), attempts
 
 
 @pytest.mark.parametrize(
@@ -134,19 +136,19 @@ def retiring(deleted, error):
 def test_offsets_move_at_100_unused_or_a_returning_file_with_all_leaders_up(
     deleted, delay, returned, is_due
 ):
-    job, retirement, attempts = retiring(deleted, OperationCancelledError("cancelled"))
+    job, retirement, attempts = make_retirement(deleted, OperationCancelledError("cancelled"))
     job.plan.train, job.ownership.returned = (
         SimpleNamespace(delay=delay),
         {"p"} if returned else set(),
     )
-    job.leaders.vacate(0)
+    job.leaders.remove_leader(0)
     assert (retirement.step({"p"}), attempts.times_s) == (is_due, [])
     job.lead(0)
     assert (retirement.step({"p"}), len(attempts.times_s)) == (False, is_due)
 
 
 def test_moving_offsets_is_retried_after_5_to_600_seconds():
-    job, retirement, attempts = retiring(101, StoreUnavailableError("down"))
+    job, retirement, attempts = make_retirement(101, StoreUnavailableError("down"))
     errors = 0
     for _ in range(1_840):
         try:
@@ -159,8 +161,8 @@ def test_moving_offsets_is_retried_after_5_to_600_seconds():
 
 def test_each_wait_of_two_seconds_is_logged_once():
     clock, messages = ManualClock(5_000_000), []
-    operations = Operations(clock, messages.append)
-    with operations.begun("reshard to 3") as running:
+    operations = OperationTracker(clock, messages.append)
+    with operations.track("reshard to 3") as running:
         for what, seconds, logged in (
             ("room", 0, 0),
             ("room", 1.75, 0),
@@ -170,40 +172,42 @@ def test_each_wait_of_two_seconds_is_logged_once():
             ("room", 9, 1),
         ):
             clock.advance_s(seconds)
-            running.waits_for(what, "2 of 3")
+            running.report_waiting(what, "2 of 3")
             assert messages == ["reshard to 3 waits for room; 2 of 3"] * logged
-        assert operations.listed() == (Operation("reshard to 3", "room; 2 of 3", 5_000_000, True),)
-        running.changes()
-        assert operations.listed() == (Operation("reshard to 3", None, 5_000_000, False),)
+        assert operations.list_running() == (
+            Operation("reshard to 3", "room; 2 of 3", 5_000_000, True),
+        )
+        running.mark_uncancelable()
+        assert operations.list_running() == (Operation("reshard to 3", None, 5_000_000, False),)
 
 
 def test_cancel_needs_a_name_if_ambiguous_and_waits_twenty_seconds(scheduler):
-    operations = Operations(scheduler, scheduler.log)
+    operations = OperationTracker(scheduler, scheduler.log)
     with (
-        operations.begun("snapshot a"),
-        operations.begun("reshard", is_single=True),
-        operations.begun("scale", is_single=True),
+        operations.track("snapshot a"),
+        operations.track("reshard", is_single=True),
+        operations.track("scale", is_single=True),
     ):
         with pytest.raises(
             SpecError, match="name the one to cancel: 'snapshot a', 'reshard', 'scale'"
         ):
             operations.cancel()
-        assert seconds_of(scheduler, lambda: operations.cancel("scale")) == 20
+        assert virtual_duration_s(scheduler, lambda: operations.cancel("scale")) == 20
 
 
 def test_an_operation_waits_ten_seconds_for_an_automatic_one(scheduler):
-    operations = Operations(scheduler, scheduler.log)
+    operations = OperationTracker(scheduler, scheduler.log)
 
     def expire():
         with (
-            operations.begun("expire") as running,
+            operations.track("expire") as running,
             pytest.raises(JobBusyError, match="an automatic operation is in progress"),
-            operations.alone(running, None),
+            operations.exclusive(running, None),
         ):
             pass
 
     with operations.turn:
-        assert seconds_of(scheduler, expire) == 10
+        assert virtual_duration_s(scheduler, expire) == 10
 
 
 @pytest.mark.parametrize(
@@ -220,7 +224,7 @@ def test_resharding_waits_up_to_five_minutes_for_a_compaction(
     if is_stopped:
         job.lifecycle.stopped.set()
     assert (
-        seconds_of(scheduler, lambda: snapshot.await_maintenance(job, store, NO_REPORTER))
+        virtual_duration_s(scheduler, lambda: snapshot.await_maintenance(job, store, NO_REPORTER))
         == seconds
     )
 
@@ -229,7 +233,7 @@ def test_operation_is_rejected_if_shards_are_at_different_offsets():
     coordinator = Mock()
     coordinator.checkpoints.commit.return_value = replace(make_manifest(7), aligned=False)
     with pytest.raises(JobBusyError, match="different stream offsets at model version 7"):
-        snapshot.commit_present(coordinator)
+        snapshot.commit_current(coordinator)
     assert coordinator.checkpoints.commit.call_args.kwargs["whole"]
 
 
@@ -239,7 +243,7 @@ def test_expired_rows_are_summed_and_deleted_except_in_a_dry_run(scheduler):
         instance.port.expire.side_effect = lambda _, dry_run, rows=rows: {
             "rows": 10 * rows if dry_run else rows
         }
-    assert (inspection.expire(job), inspection.expire(job, dry_run=True)) == (
+    assert (inspection.expire_rows(job), inspection.expire_rows(job, dry_run=True)) == (
         {"rows": 5},
         {"rows": 50},
     )
@@ -251,7 +255,7 @@ def test_failover_reports_the_lowest_offsets_and_times_out_in_five_minutes(sched
     [first], [second] = job.instances
     first.report(positions={"p": 5, "q": 2})
     second.report(positions={"p": 3})
-    coordinator = Mock(job=job, leadership=Leadership(job))
+    coordinator = Mock(job=job, leadership=LeaderElector(job))
     assert failover.fail_over(coordinator, 0).positions == {"p": 3, "q": 0}
     first.port.lead.side_effect = hang
 
@@ -259,7 +263,7 @@ def test_failover_reports_the_lowest_offsets_and_times_out_in_five_minutes(sched
         with pytest.raises(JobBusyError, match="no leader yet: no process has responded"):
             failover.fail_over(coordinator, 0)
 
-    assert seconds_of(scheduler, fail_over) == 300
+    assert virtual_duration_s(scheduler, fail_over) == 300
 
 
 def status_of(job, *, doing=None, paused=(), seen=(), **parts):
@@ -276,7 +280,7 @@ def status_of(job, *, doing=None, paused=(), seen=(), **parts):
 def test_job_state_reflects_the_highest_priority_condition():
     job = Job(ManualClock(), workers=3)
     for number in range(3):
-        job.beat(number, examples_per_s=5.0, event_ts_us=number)
+        job.send_heartbeat(number, examples_per_s=5.0, event_ts_us=number)
     del job.processes[2]
     for parts, state, speed in (
         ({}, "training", 10),
@@ -294,7 +298,7 @@ def test_job_state_reflects_the_highest_priority_condition():
             speed,
         )
     assert (status.epoch, status.examples, status.event_ts_us) == (0, 0, 1)
-    job.leaders.vacate(0)
+    job.leaders.remove_leader(0)
     assert status_of(job)[0].state == "starting"
     job.lifecycle.stopped.set()
     assert status_of(job, is_finished=True)[0].state == "finished"
@@ -341,9 +345,9 @@ def test_rejected_resharding_suggests_a_fix(is_local, is_paused, why):
 )
 def test_rollback_requires_a_matching_model_and_saved_worker_state(seed, offset, error):
     job, store = Job(ManualClock()), Mock(url="store", without_damage=lambda *_: None)
-    job.store.checkpoints, job.layout.specs = lambda _: store, (ShardSpec("m", (), seed=0),)
+    job.store.require_store, job.layout.specs = lambda _: store, (ShardSpec("m", (), seed=0),)
     store.maintenance.pinned = nullcontext
-    store.manifest_of.return_value = replace(
+    store.manifest_at.return_value = replace(
         checkpoint({"p": offset}), description=ModelDescription(seed, {}, {})
     )
     with pytest.raises(error):
@@ -353,7 +357,9 @@ def test_rollback_requires_a_matching_model_and_saved_worker_state(seed, offset,
 def test_rollback_that_cannot_restore_its_shard_count_suggests_a_fix(monkeypatch):
     job = Job(ManualClock(), shards=3)
     monkeypatch.setattr(rollback, "reshard", Mock(side_effect=[None, StoreError("full")]))
-    with rollback._layout_for(Mock(job=job), replace(make_manifest(1), aligned=False), NO_REPORTER):
+    with rollback._use_checkpoint_layout(
+        Mock(job=job), replace(make_manifest(1), aligned=False), NO_REPORTER
+    ):
         job.shards = 2
     assert (
         job.messages[1] == "the job continues with 2 shards: full; run ps-admin reshard --shards 3"
@@ -371,17 +377,17 @@ def test_a_change_of_the_fleet_wakes_supervision_and_elections(scheduler):
         return changes.pop(0)
 
     job.fleet.wait_for_change = wait_for_change
-    Supervisor(job, leadership, Mock()).watch()
-    assert (changes, leadership.look_again.call_count) == ([], 1)
+    Supervisor(job, leadership, Mock()).run_watch_loop()
+    assert (changes, leadership.retry_elections.call_count) == ([], 1)
 
 
 @pytest.mark.parametrize("error", [NoCheckpointError("pruned"), StoreUnavailableError("down")])
 def test_a_pause_ends_if_its_checkpoint_is_gone_but_not_if_the_store_is_down(error):
     job, record = Job(ManualClock()), ServingRecord(held=HeldModels(7, True, (), Cursor(5, 1), {}))
-    job.store.checkpoints = lambda _: Mock(manifest_of=Mock(side_effect=error))
+    job.store.require_store = lambda _: Mock(manifest_at=Mock(side_effect=error))
     is_down = isinstance(error, StoreUnavailableError)
     with pytest.raises(StoreUnavailableError) if is_down else nullcontext():
-        Holds(job, Mock(load=lambda: record), Mock()).restore(is_successor=False)
+        HoldManager(job, Mock(load=lambda: record), Mock()).restore(is_successor=False)
     assert ["no longer paused" in message for message in job.messages] == [True] * (not is_down)
 
 

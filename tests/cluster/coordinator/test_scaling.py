@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.coordinator.scripted import Job
 from trilith.base.errors import OperationCancelledError, SpecError
 from trilith.cluster.coordinator import pace
-from trilith.cluster.coordinator.operation_tracker import Operations
+from trilith.cluster.coordinator.operation_tracker import OperationTracker
 from trilith.cluster.coordinator.operations.scaling import scale
 from trilith.cluster.coordinator.reports import ScaleReport
 from trilith.cluster.coordinator.status import unusable_processes
@@ -54,8 +54,8 @@ def test_running_workers_adopt_the_heartbeat_interval_of_the_new_size(make_world
     world = make_world()
     members = world.start().job.members
     world.target.scale(workers=3)
-    world.until(lambda: 0 in members.heard_within(2.0), "worker 0 has reported")
-    world.until(lambda: 0 not in members.heard_within(2.0), "worker 0 reports less often")
+    world.until(lambda: 0 in members.recent_heartbeats(2.0), "worker 0 has reported")
+    world.until(lambda: 0 not in members.recent_heartbeats(2.0), "worker 0 reports less often")
 
 
 @pytest.mark.parametrize(
@@ -94,9 +94,9 @@ def test_scaling_replicates_each_part_and_pauses_only_to_remove_workers(
         3,
         SimpleNamespace(start_timeout_s=30.0),
     )
-    job.fleet.scaling.return_value = nullcontext(lambda: barriers.append(job.barrier.number))
-    operations = Operations(scheduler, job.notify)
-    with operations.begun("scale") as requested:
+    job.fleet.scaling.return_value = nullcontext(lambda: barriers.append(job.barrier.request_id))
+    operations = OperationTracker(scheduler, job.notify)
+    with operations.track("scale") as requested:
         report = scale(
             SimpleNamespace(job=job, plan=job.plan, operations=operations),
             workers,

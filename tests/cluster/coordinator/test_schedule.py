@@ -15,7 +15,7 @@ from trilith.cluster.coordinator.schedule import IntervalTimer, Schedule
 from trilith.ps.store.settings import StoreSection
 
 
-def due_at(every_s: float, polls: list[float]) -> list[float]:
+def due_polls(every_s: float, polls: list[float]) -> list[float]:
     """The polls at which it was due, of an interval that begins at 0."""
     interval = IntervalTimer(every_s, 0.0)
     return [now_s for now_s in polls if interval.is_due(now_s)]
@@ -24,7 +24,7 @@ def due_at(every_s: float, polls: list[float]) -> list[float]:
 @given(jitter=st.lists(st.floats(-0.15, 0.15), min_size=1, max_size=60))
 def test_every_poll_is_due_if_polls_are_one_interval_apart(jitter: list[float]) -> None:
     polls = [1.0 + i + late for i, late in enumerate(jitter)]
-    assert due_at(1.0, polls) == polls
+    assert due_polls(1.0, polls) == polls
 
 
 @given(
@@ -32,7 +32,7 @@ def test_every_poll_is_due_if_polls_are_one_interval_apart(jitter: list[float]) 
 )
 def test_schedule_is_due_at_the_requested_rate(every: float, jitter: list[float]) -> None:
     polls = [1.0 + i + late for i, late in enumerate(jitter)]
-    assert abs(len(due_at(every, polls)) - len(polls) / every) <= 2
+    assert abs(len(due_polls(every, polls)) - len(polls) / every) <= 2
 
 
 @given(
@@ -43,14 +43,14 @@ def test_missed_ticks_do_not_cause_a_burst(every: float, gaps: list[float]) -> N
     polls = [0.0]
     for gap in gaps:
         polls.append(polls[-1] + gap)
-    found = due_at(every, polls)
+    found = due_polls(every, polls)
     assert all(third - first >= every / 2 for first, third in zip(found, found[2:], strict=False))
 
 
 @pytest.mark.parametrize("every", [0.0, 0.001])
 def test_every_poll_is_due_if_the_interval_is_shorter_than_the_poll_gap(every: float) -> None:
     polls = [i / 7 for i in range(1, 50)]
-    assert due_at(every, polls) == polls
+    assert due_polls(every, polls) == polls
 
 
 @pytest.mark.parametrize(
@@ -65,10 +65,10 @@ def test_every_poll_is_due_if_the_interval_is_shorter_than_the_poll_gap(every: f
     ],
 )
 def test_poll_closest_to_the_due_time_is_due(polls, due):
-    assert due_at(10.0, polls) == due
+    assert due_polls(10.0, polls) == due
 
 
-def running(job, task, checkpoints, seconds, is_worth_saving=lambda: True):
+def run_schedule_task(job, task, checkpoints, seconds, is_worth_saving=lambda: True):
     job.clock.spawn(task, getattr(Schedule(job, checkpoints, is_worth_saving), task))
     job.clock.sleep(seconds)
 
@@ -86,7 +86,7 @@ def test_checkpoints_follow_their_interval_unless_they_are_not_worth_saving(
         Mock(return_value=True),
     )
     job.plan.store = StoreSection("store", every_s)
-    running(job, "commit", Mock(commit=attempts), 4.5 * delay_s, is_wanted)
+    run_schedule_task(job, "commit", Mock(commit=attempts), 4.5 * delay_s, is_wanted)
     is_wanted.return_value = False
     scheduler.sleep(3 * delay_s)
     assert np.diff(attempts.times_s) == pytest.approx([delay_s] * 3, rel=0.02)
@@ -94,8 +94,8 @@ def test_checkpoints_follow_their_interval_unless_they_are_not_worth_saving(
 
 def test_lease_is_renewed_every_five_seconds_until_it_is_taken_over(scheduler):
     job = Job(scheduler)
-    attempts = job.store.check = Attempts(scheduler)
-    running(job, "renew", None, 11.0)
+    attempts = job.store.renew_lease = Attempts(scheduler)
+    run_schedule_task(job, "renew", None, 11.0)
     attempts.error = FencedError("store", 1, 2)
     scheduler.sleep(60.0)
     assert attempts.delays_s == [5, 5]
@@ -135,7 +135,7 @@ def test_versions_follow_the_sync_interval_but_leave_half_of_it_to_training(
 ):
     job = Job(scheduler)
     job.plan.serve.sync_interval_s, seals = every_s, Seals(job, takes_s)
-    running(job, "seal", seals, every_s + 3.5 * delay_s)
+    run_schedule_task(job, "seal", seals, every_s + 3.5 * delay_s)
     assert (seals.delays_s, seals.deadlines_s) == ([delay_s] * 3, {deadline_s})
 
 
@@ -143,7 +143,7 @@ def test_versions_follow_the_sync_interval_but_leave_half_of_it_to_training(
 def test_checkpoint_late_in_the_interval_replaces_the_next_version(scheduler, after_s, delay_s):
     job = Job(scheduler)
     job.plan.serve.sync_interval_s, seals = 4.0, Seals(job)
-    running(job, "seal", seals, 4 + after_s)
+    run_schedule_task(job, "seal", seals, 4 + after_s)
     seals.record()
     scheduler.sleep(4.5)
     assert seals.delays_s == [delay_s]

@@ -69,13 +69,13 @@ def test_large_rollback_fails_cleanly_if_its_last_copy_becomes_corrupt(started, 
     world = started(rollback_bytes=0)
     target = checkpoint_at(world, 10)
     with_bases(world, 20)
-    rewrite = rollback._rewrite
+    rewrite = rollback._commit_as_base_snapshots
 
     def damaged_first(*arguments):
         damage(world, [block_name(1, target.shards[1].cursor)])
         return rewrite(*arguments)
 
-    monkeypatch.setattr(rollback, "_rewrite", damaged_first)
+    monkeypatch.setattr(rollback, "_commit_as_base_snapshots", damaged_first)
     with pytest.raises(CorruptFileError):
         world.target.rollback(target.at.epoch, {}, dry_run=False)
     world.wait_for_leaders()
@@ -254,12 +254,12 @@ def test_supervision_reports_each_series_of_failures_once_and_continues(
 @pytest.mark.parametrize(("standbys", "seconds"), [(0, 3.0), (1, 1.0)])
 def test_suspected_leader_has_a_shorter_timeout_if_a_standby_exists(started, standbys, seconds):
     world = started(shards=1, standbys=standbys)
-    world.coordinator.supervisor.suspect([0])
+    world.coordinator.supervisor.report_unresponsive([0])
     world.scheduler.sleep(2.0)
     assert not logged(world, "does not respond")
     world.suspend(world.leader(0))
     began_s = world.scheduler.monotonic_s()
-    world.coordinator.supervisor.suspect([0])
+    world.coordinator.supervisor.report_unresponsive([0])
     world.until(lambda: logged(world, "does not respond"), "the leader is replaced")
     assert world.scheduler.monotonic_s() - began_s == pytest.approx(seconds, abs=0.4)
 
@@ -304,7 +304,7 @@ def test_commit_with_an_unknown_outcome_is_retried_even_without_changes(started)
 def test_failed_election_is_reported_once_and_retried(started):
     world = started(shards=1)
     world.cluster.store.is_full = True
-    world.coordinator.leadership.ensure(0)
+    world.coordinator.leadership.ensure_leader(0)
     world.scheduler.sleep(3.0)
     assert logged(world, "shard 0 has no leader yet") == 1
     world.cluster.store.is_full = False

@@ -17,10 +17,14 @@ from tests.simulation.threads import Event
 from trilith.base.clock import ManualClock
 from trilith.base.errors import SpecError, StoreUnavailableError
 from trilith.cluster.coordinator import model_scores, trainers
-from trilith.cluster.coordinator.model_choice import ModelChoice
+from trilith.cluster.coordinator.model_choice import ServedModelSet
 from trilith.cluster.coordinator.operations import models
 from trilith.cluster.coordinator.reports import Trainer
-from trilith.cluster.coordinator.trainers import REPLACED_WITHIN_S, TrainerLeaseMonitor, Trainers
+from trilith.cluster.coordinator.trainers import (
+    REPLACED_WITHIN_S,
+    TrainerLeaseMonitor,
+    TrainerMonitors,
+)
 from trilith.ps.store.lease import LEASE_S, acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.manifest import encode_manifest
@@ -47,31 +51,31 @@ def location(tmp_path: Path) -> Location:
     return open_location(str(tmp_path))
 
 
-def taken(location: Location, clock: ManualClock, holder: LeaseHolder) -> Lease:
+def take_over_lease(location: Location, clock: ManualClock, holder: LeaseHolder) -> Lease:
     return acquire_lease(location, holder, clock=clock, lease_s=LEASE_S, takeover=True)
 
 
-def here(*, is_replaced: bool = False) -> LeaseHolder:
-    return LeaseHolder.of_this_process("candidate", is_replaced=is_replaced)
+def local_holder(*, is_replaced: bool = False) -> LeaseHolder:
+    return LeaseHolder.for_this_process("candidate", is_replaced=is_replaced)
 
 
-def dead(holder: LeaseHolder) -> LeaseHolder:
+def dead_holder(holder: LeaseHolder) -> LeaseHolder:
     """The same, as if its process were gone."""
     return replace(holder, started=holder.started + 1)
 
 
-def elsewhere() -> LeaseHolder:
-    return replace(here(), host="ml-7", boot="another", namespace="another")
+def remote_holder() -> LeaseHolder:
+    return replace(local_holder(), host="ml-7", boot="another", namespace="another")
 
 
 def test_death_of_a_local_trainer_is_detected_at_the_next_poll(location: Location) -> None:
     clock = ManualClock(1_000_000_000)
     signs = TrainerLeaseMonitor("candidate", location, clock)
-    taken(location, clock, here())
-    assert signs.look().state == "alive"
-    taken(location, clock, dead(here()))
-    found = signs.look()
-    assert (found.job, found.state, found.pid) == ("candidate", "vanished", here().pid)
+    take_over_lease(location, clock, local_holder())
+    assert signs.poll().state == "alive"
+    take_over_lease(location, clock, dead_holder(local_holder()))
+    found = signs.poll()
+    assert (found.job, found.state, found.pid) == ("candidate", "vanished", local_holder().pid)
 
 
 @pytest.mark.parametrize("every_s", RENEWALS_S)
@@ -80,10 +84,10 @@ def test_remote_trainer_liveness_uses_only_the_local_clock(
 ) -> None:
     """Its clock is an hour behind, then it dies: within seconds it is called silent, and dead once its lease is over."""
     clock, its_clock = ManualClock(7_200_000_000), ManualClock(3_600_000_000)
-    lease = taken(location, its_clock, elsewhere())
+    lease = take_over_lease(location, its_clock, remote_holder())
     signs = TrainerLeaseMonitor("candidate", location, clock)
     for second in range(100):
-        assert signs.look().state == "alive"
+        assert signs.poll().state == "alive"
         for ticking in (clock, its_clock):
             ticking.advance_s(1.0)
         if second == 0:
@@ -92,7 +96,7 @@ def test_remote_trainer_liveness_uses_only_the_local_clock(
             lease.renew()
     died_s, states = clock.monotonic_s(), dict[str, float]()
     while "vanished" not in states:
-        states.setdefault(signs.look().state, clock.monotonic_s() - died_s)
+        states.setdefault(signs.poll().state, clock.monotonic_s() - died_s)
         clock.advance_s(1.0)
     assert list(states) == ["alive", "silent", "vanished"]
     assert states["silent"] <= 3 * every_s
@@ -101,26 +105,26 @@ def test_remote_trainer_liveness_uses_only_the_local_clock(
 
 def test_cleanly_stopped_trainer_reports_its_end_time(location: Location) -> None:
     clock = ManualClock(1_000_000_000)
-    lease = taken(location, clock, elsewhere())
+    lease = take_over_lease(location, clock, remote_holder())
     clock.advance_s(3.0)
     lease.release()
-    found = TrainerLeaseMonitor("candidate", location, clock).look()
+    found = TrainerLeaseMonitor("candidate", location, clock).poll()
     assert (found.state, found.ended_us) == ("ended", clock.now_us())
 
 
 def test_coordinator_being_replaced_by_the_cluster_gets_a_grace_period(location: Location) -> None:
     clock = ManualClock(1_000_000_000)
     signs = TrainerLeaseMonitor("candidate", location, clock)
-    taken(location, clock, dead(here(is_replaced=True)))
-    assert signs.look().state == "replacing"
+    take_over_lease(location, clock, dead_holder(local_holder(is_replaced=True)))
+    assert signs.poll().state == "replacing"
     clock.advance_s(REPLACED_WITHIN_S)
-    assert signs.look().state == "vanished"
-    taken(location, clock, here(is_replaced=True))
-    assert signs.look().state == "alive"
+    assert signs.poll().state == "vanished"
+    take_over_lease(location, clock, local_holder(is_replaced=True))
+    assert signs.poll().state == "alive"
 
 
 def test_trainer_state_is_unknown_without_a_lease(location: Location) -> None:
-    assert TrainerLeaseMonitor("candidate", location, ManualClock(0)).look().state == "unknown"
+    assert TrainerLeaseMonitor("candidate", location, ManualClock(0)).poll().state == "unknown"
 
 
 @pytest.mark.parametrize(
@@ -129,14 +133,14 @@ def test_trainer_state_is_unknown_without_a_lease(location: Location) -> None:
 def test_a_job_is_silent_two_seconds_after_its_second_missed_renewal(location, every_s, silent_s):
     clock = ManualClock(1_000_000_000)
     lease, signs = (
-        taken(location, clock, elsewhere()),
+        take_over_lease(location, clock, remote_holder()),
         TrainerLeaseMonitor("candidate", location, clock),
     )
-    signs.look()
+    signs.poll()
     if every_s is not None:
         clock.advance_s(every_s)
         lease.renew(admin="ml-7:8600")
-    assert (signs.look().silent_s, signs.look().ended_us) == (0, None)
+    assert (signs.poll().silent_s, signs.poll().ended_us) == (0, None)
     for seconds, state in (
         (silent_s, "alive"),
         (0.5, "silent"),
@@ -144,21 +148,21 @@ def test_a_job_is_silent_two_seconds_after_its_second_missed_renewal(location, e
         (0.5, "vanished"),
     ):
         clock.advance_s(seconds)
-        assert signs.look().state == state
+        assert signs.poll().state == state
 
 
 def test_a_new_process_does_not_inherit_the_renewal_interval(location):
     clock = ManualClock(1_000_000_000)
     signs = TrainerLeaseMonitor("candidate", location, clock)
     for nonce in "bca":
-        lease = taken(location, clock, replace(elsewhere(), nonce=nonce))
-        signs.look()
+        lease = take_over_lease(location, clock, replace(remote_holder(), nonce=nonce))
+        signs.poll()
         clock.advance_s(13.0)
-        assert signs.look().state == "alive"
+        assert signs.poll().state == "alive"
         for seconds in (0.0, 5.0):
             clock.advance_s(seconds)
             lease.renew()
-            signs.look()
+            signs.poll()
         clock.advance_s(5.0)
 
 
@@ -174,24 +178,26 @@ def test_a_new_process_does_not_inherit_the_renewal_interval(location):
 def test_the_silence_of_a_job_on_this_machine_counts_from_its_last_renewal(
     location, is_dead, ago_s, state
 ):
-    holder = here(is_replaced=True)
-    taken(location, ManualClock(1_000_000_000), dead(holder) if is_dead else holder)
+    holder = local_holder(is_replaced=True)
+    take_over_lease(
+        location, ManualClock(1_000_000_000), dead_holder(holder) if is_dead else holder
+    )
     found = TrainerLeaseMonitor(
         "candidate", location, ManualClock(int((1_000 + ago_s) * 1e6))
-    ).look()
+    ).poll()
     assert (found.state, found.silent_s) == (state, max(ago_s, 0))
 
 
 def test_trainer_is_polled_every_second_while_its_model_is_served(scheduler, monkeypatch):
     attempts = Attempts(scheduler, StoreUnavailableError("down"))
     monkeypatch.setattr(trainers, "open_location", attempts)
-    monitor = Trainers(scheduler, Event())
+    monitor = TrainerMonitors(scheduler, Event())
     for _ in range(2):
-        monitor.follow([SimpleNamespace(name="other", added=1, store="url")])
+        monitor.monitor([SimpleNamespace(name="other", added=1, store="url")])
     for seconds, trainer in ((9.5, None), (1.0, Trainer("other", "url", "unknown"))):
         scheduler.sleep(seconds)
-        assert (monitor.of("other"), monitor.of("served")) == (trainer, None)
-    monitor.follow([])
+        assert (monitor.trainer_of("other"), monitor.trainer_of("served")) == (trainer, None)
+    monitor.monitor([])
     scheduler.sleep(5.0)
     assert attempts.delays_s == [1] * 10
 
@@ -211,8 +217,8 @@ def test_a_challenger_whose_metrics_are_unreadable_has_no_windows_to_compare(loc
     made = replace(make_manifest(1, [chain(0, None, ())]), worker=worker or b"")
     if worker is not None:
         location.write(manifest_name(made.at), [encode_manifest(made)])
-    assert model_scores._stored(SimpleNamespace(store=location.url)) == {}
-    assert model_scores._stored(SimpleNamespace(store="a::b://unsupported")) == {}
+    assert model_scores._read_stored_windows(SimpleNamespace(store=location.url)) == {}
+    assert model_scores._read_stored_windows(SimpleNamespace(store="a::b://unsupported")) == {}
 
 
 def test_a_challenger_is_scored_by_the_metrics_in_its_newest_checkpoint(location):
@@ -248,25 +254,29 @@ def test_a_challenger_is_scored_by_the_metrics_in_its_newest_checkpoint(location
 )
 def test_unservable_stored_challengers_are_reported_and_kept(replicas, serve, why):
     job, stored = Job(ManualClock()), ServingRecord(1, sources=(ModelSource("other", ""),))
-    job.fleet.replicas, job.store.serving, job.store.keep_serving = replicas, lambda: stored, Mock()
+    job.fleet.replicas, job.store.read_serving_record, job.store.save_serving_record = (
+        replicas,
+        lambda: stored,
+        Mock(),
+    )
     vars(job.plan.serve).update(serve)
-    choice = ModelChoice(job)
+    choice = ServedModelSet(job)
     choice.load()
-    choice.begin()
+    choice.start_serving()
     assert (choice.names, [why in message for message in job.messages]) == (["job"], [True])
-    choice.keep_held(held := HeldModels(0, True, (), None, {}))
-    job.store.keep_serving.assert_called_once_with(replace(stored, held=held))
+    choice.save_hold(held := HeldModels(0, True, (), None, {}))
+    job.store.save_serving_record.assert_called_once_with(replace(stored, held=held))
 
 
 def test_an_unchanged_serving_record_is_written_only_after_a_failed_write():
     job = Job(ManualClock())
-    write = job.store.keep_serving = Mock(side_effect=[StoreUnavailableError("down"), None])
-    choice = ModelChoice(job)
-    choice.keep_held(None)
+    write = job.store.save_serving_record = Mock(side_effect=[StoreUnavailableError("down"), None])
+    choice = ServedModelSet(job)
+    choice.save_hold(None)
     with pytest.raises(StoreUnavailableError):
-        choice.keep_held(HeldModels(0, True, (), None, {}))
+        choice.save_hold(HeldModels(0, True, (), None, {}))
     for _ in range(2):
-        choice.keep_held(None)
+        choice.save_hold(None)
     assert write.call_count == 2
 
 

@@ -42,8 +42,8 @@ def test_event_is_resent_until_accepted(monkeypatch: pytest.MonkeyPatch) -> None
     took: list[object] = []
     server = serve([500, 429], took)
     hook = Webhook(f"http://127.0.0.1:{server.server_port}/{SECRET}")
-    hook.tell({"event": "held"})
-    hook.tell({"event": "released"})
+    hook.post({"event": "held"})
+    hook.post({"event": "released"})
     hook.close(60.0)
     server.shutdown()
     server.server_close()
@@ -57,7 +57,7 @@ def test_rejecting_server_is_reported_without_its_secret(
     server = serve([404, 404], [])
     with caplog.at_level(logging.WARNING):
         hook = Webhook(f"http://127.0.0.1:{server.server_port}/{SECRET}?token={SECRET}")
-        hook.tell({"event": "held"})
+        hook.post({"event": "held"})
         hook.close(60.0)
     server.shutdown()
     server.server_close()

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def owners(world: World) -> dict[str, int]:
-    return world.coordinator.job.ownership.owned()
+    return world.coordinator.job.ownership.partition_owners()
 
 
 def until_owners_are(world: World, workers: set[int]) -> None:
@@ -34,12 +34,12 @@ def test_partitions_of_a_dead_worker_are_reassigned_and_later_rebalanced(
     survivor, victim = world.cluster.worker_instances
     until_owners_are(world, {0, 1})
     world.train_past(10)
-    before, first = owners(world), ownership.of(0, survivor.process)
+    before, first = owners(world), ownership.assignment_for(0, survivor.process)
     victim.kill()
     until_owners_are(world, {0})
     victim.start()
     until_owners_are(world, {0, 1})
-    assert ownership.of(0, survivor.process).generation > first.generation
+    assert ownership.assignment_for(0, survivor.process).generation > first.generation
     assert sum(owners(world)[partition] == before[partition] for partition in "pqrs") >= 2
     world.finish_and_check()
 
@@ -74,8 +74,10 @@ def test_job_does_not_start_if_shards_run_mismatched_code(
     world.cluster.start()
     world.until(lambda: world.cluster.coordinator, "the coordinator has started")
     with pytest.raises(CodeMismatchError, match=r"node of shard-0\.0.*1\.0 py3\.11 wanted"):
-        world.coordinator.wait_whole(5.0)
-    assert all(world.coordinator.job.compatibility.rejection(f"shard-{n}.0") for n in range(2))
+        world.coordinator.wait_for_leaders(5.0)
+    assert all(
+        world.coordinator.job.compatibility.rejection_reason(f"shard-{n}.0") for n in range(2)
+    )
 
 
 def test_a_new_partition_is_assigned_and_read(make_world: Callable[..., World]) -> None:
@@ -97,7 +99,7 @@ def test_the_coordinator_reports_the_error_of_a_failed_worker(
 
     monkeypatch.setattr(world.stream, "read", fail)
     coordinator = world.start()
-    world.until(lambda: coordinator.failure, "the failure is reported")
-    error = coordinator.failure.error
+    world.until(lambda: coordinator.failed_heartbeat, "the failure is reported")
+    error = coordinator.failed_heartbeat.error
     assert isinstance(error, SourceError)
     assert str(error) == "p at record 7: the source is gone"

@@ -63,7 +63,7 @@ class World:
 
     def wait_for_leaders(self) -> Coordinator:
         self.until(lambda: self.cluster.coordinator, "a coordinator has started")
-        self.coordinator.wait_whole(TIMEOUT_S)
+        self.coordinator.wait_for_leaders(TIMEOUT_S)
         return self.coordinator
 
     def restart(self, instance: Instance) -> None:
@@ -105,11 +105,11 @@ class World:
         return self.cluster.in_coordinator("operation", operation)
 
     def has_barrier(self) -> bool:
-        return self.coordinator.job.barrier.number is not None
+        return self.coordinator.job.barrier.request_id is not None
 
     def leader(self, shard: int) -> Any:
         """Return the Instance of a shard's leader, or None if the shard has no leader."""
-        led = self.coordinator.job.leaders.of(shard)
+        led = self.coordinator.job.leaders.leader_of(shard)
         return None if led is None else led.instance
 
     def position(self, partition: str) -> int:
@@ -138,7 +138,7 @@ class World:
         }
 
         def is_trained() -> bool:
-            leaders = map(self.leader, range(self.coordinator.job.shards))
+            leaders = map(self.leader, range(self.coordinator.job.shard_count))
             is_there = all(_positions(instance) == ends for instance in leaders)
             return is_there and (limit is not None or self.coordinator.is_finished)
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.ingest.stream.offset_ranges import union
+from trilith.ingest.stream.offset_ranges import union_ranges
 from trilith.model.fids import integer_fids, slot_prefix
 from trilith.model.recommender.kernels.merges import HISTORY_EVENTS
-from trilith.model.recommender.tables import ITEMS, USERS, doubles
+from trilith.model.recommender.tables import ITEMS, USERS, as_float64
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
@@ -84,7 +84,7 @@ def counts(folder: Path, plan: Plan, manifest: Manifest, store: str | None = Non
     return +found
 
 
-def counted(
+def item_statistics(
     folder: Path, plan: Plan, manifest: Manifest, store: str | None = None
 ) -> tuple[Counter[int], Counter[int]]:
     """The views and clicks of items that the statistics of a checkpoint tell, by fid; of a job with STATISTICS_OF_ITEMS."""
@@ -107,7 +107,7 @@ def item_events(tables: Iterable[TableDelta]) -> Counter[int]:
     """Return each item's undecayed count from a recommender's @items table, after checking their total."""
     found: Counter[int] = Counter()
     for rows in tables:
-        _add(found, rows.fids, doubles(np.ascontiguousarray(rows.weights))[:, -1])
+        _add(found, rows.fids, as_float64(np.ascontiguousarray(rows.weights))[:, -1])
     for total, count in found.most_common(1):
         del found[total]
         assert count == found.total()
@@ -151,7 +151,7 @@ class Occurrences:
         found: Counter[int] = Counter()
         for partition, end in positions.items():
             is_counted = np.ones(end, dtype=bool)
-            for begin, beyond in union(skips or {}).get(partition, ()):
+            for begin, beyond in union_ranges(skips or {}).get(partition, ()):
                 is_counted[begin:beyond] = False
             columns = self._columns(partition, end)
             for slot, column in zip(COLUMNS.values(), columns, strict=False):

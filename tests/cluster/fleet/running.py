@@ -14,7 +14,7 @@ from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.recommender.tables import ITEMS
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
@@ -94,7 +94,7 @@ class RunningCounts:
 
 
 @contextmanager
-def in_this_process(folder: Path, **sections: Any) -> Iterator[RunningCounts]:
+def running_locally(folder: Path, **sections: Any) -> Iterator[RunningCounts]:
     """On the local fleet."""
     train = {
         "batch_size": 64,
@@ -103,7 +103,7 @@ def in_this_process(folder: Path, **sections: Any) -> Iterator[RunningCounts]:
         "workers": 2,
         "active_workers": "all",
     }
-    plan = resolve(load_job(write_job(folder, rest_s=REST_S, train=train, **sections)))
+    plan = resolve_plan(load_job(write_job(folder, rest_s=REST_S, train=train, **sections)))
     encoded: list[str] = []
     stop = threading.Event()
     with LocalRun(plan, clock=SystemClock(), serve=True, notify=encoded.append) as run:
@@ -125,11 +125,11 @@ def in_this_process(folder: Path, **sections: Any) -> Iterator[RunningCounts]:
 
 
 @contextmanager
-def on_a_cluster(
+def running_on_cluster(
     folder: Path, cluster: Cluster, memory: int | None = None, **sections: Any
 ) -> Iterator[RunningCounts]:
     """On the Ray fleet. memory: The bytes to reserve for each shard."""
-    from trilith.cluster.fleet.ray.launch import running
+    from trilith.cluster.fleet.ray.launch import launch_job
     from trilith.cluster.fleet.ray.shipping import JobText
 
     needs = {role: {"num_cpus": 0.5} for role in ("shard", "worker", "replica")}
@@ -148,12 +148,12 @@ def on_a_cluster(
     encoded: list[str] = []
     stop = threading.Event()
     with (
-        running(
+        launch_job(
             job, cluster.address, wanted=ResumeSpec(), notify=encoded.append, step=encoded.append
         ) as run,
         AdminClient(admin) as target,
     ):
-        run.follow(stop, lambda _: stop.set())
+        run.monitor(stop, lambda _: stop.set())
 
         def end() -> None:
             assert run.finish().unsaved is None

@@ -14,16 +14,16 @@ HUNG_S = 5.0
 def test_hang_timeout_grows_with_repeated_hangs_and_resets_when_stable() -> None:
     timeout, now_s, given = HangTimeout(), 1_000.0, []
     for _ in range(6):
-        given.append(timeout.seconds(HUNG_S, now_s))
+        given.append(timeout.timeout_s(HUNG_S, now_s))
         now_s += given[-1]
-        timeout.spend(now_s)
+        timeout.record_restart(now_s)
     assert given == [HUNG_S, 10.0, 20.0, 20.0, 20.0, 20.0]
-    assert timeout.seconds(HUNG_S, now_s + 121.0) == HUNG_S
+    assert timeout.timeout_s(HUNG_S, now_s + 121.0) == HUNG_S
 
 
 def test_hang_timeout_grows_with_the_number_of_unresponsive_processes() -> None:
     timeout = HangTimeout()
-    assert [timeout.seconds(HUNG_S, 0.0, silent) for silent in (0, 1, 3, 99)] == [
+    assert [timeout.timeout_s(HUNG_S, 0.0, silent) for silent in (0, 1, 3, 99)] == [
         HUNG_S,
         HUNG_S,
         15.0,

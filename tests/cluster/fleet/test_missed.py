@@ -27,9 +27,9 @@ def test_new_coordinator_reports_missing_processes_with_the_cause() -> None:
     watch.add([events])
     watch.start()
     try:
-        assert watch.fault_of(events) is None  # as one that is started for the first time
-        watch.miss([events, there])
-        assert watch.fault_of(there) is None
-        until(lambda: "ml-2 is gone" in str(watch.fault_of(events)), "the cause is told")
+        assert watch.actor_fault(events) is None  # as one that is started for the first time
+        watch.mark_failed_if_down([events, there])
+        assert watch.actor_fault(there) is None
+        until(lambda: "ml-2 is gone" in str(watch.actor_fault(events)), "the cause is told")
     finally:
         watch.close()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.cluster.fleet.counting import USER_SLOT, write_job
-from tests.cluster.fleet.running import SHARDS, TIMEOUT_S, in_this_process, on_a_cluster
+from tests.cluster.fleet.running import SHARDS, TIMEOUT_S, running_locally, running_on_cluster
 from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
 from trilith.cluster.admin.client import from_admin
@@ -22,7 +22,7 @@ from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.admin.offline import OfflineStore
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.client import PredictClient
 
@@ -67,7 +67,7 @@ def shared_job(
 
     def start() -> AbstractContextManager[RunningCounts]:
         folder = tmp_path_factory.mktemp(request.param)
-        return in_this_process(folder) if cluster is None else on_a_cluster(folder, cluster)
+        return running_locally(folder) if cluster is None else running_on_cluster(folder, cluster)
 
     shared = SharedJob(start)
     yield shared
@@ -256,10 +256,10 @@ def requests_in_flight(job: RunningCounts) -> Iterator[None]:
 
 def reserved_and_running() -> list[tuple[int, int]]:
     """Count the workers and replicas among the job's placement groups, and among its actors."""
-    from trilith.cluster.fleet.ray.actors import names_of
-    from trilith.cluster.fleet.ray.placement import groups_held
+    from trilith.cluster.fleet.ray.actors import actor_names
+    from trilith.cluster.fleet.ray.placement import job_groups
 
-    listings = (" ".join(names("counts")) for names in (groups_held, names_of))
+    listings = (" ".join(names("counts")) for names in (job_groups, actor_names))
     return [(names.count("worker"), names.count("replica")) for names in listings]
 
 
@@ -269,7 +269,7 @@ def test_scaling_fails_no_request_and_frees_resources(job: RunningCounts, reques
         with pytest.raises(SpecError, match="only a job on a Ray cluster"):
             target.scale(workers=3)
         return
-    from trilith.cluster.fleet.ray.placement import node_of, replica_groups
+    from trilith.cluster.fleet.ray.placement import group_node_id, replica_groups
 
     with pytest.raises(JobBusyError, match=r"no capacity.*workers: 98 × 0.5 CPU each"):
         target.scale(workers=100)
@@ -283,7 +283,7 @@ def test_scaling_fails_no_request_and_frees_resources(job: RunningCounts, reques
         scale(1, 1)
         target.pause("training")  # leaves the CPU to the processes that start
         scale(2, 2)
-        assert len(set(map(node_of, replica_groups("counts")))) == 2
+        assert len(set(map(group_node_id, replica_groups("counts")))) == 2
         target.resume("training")
         scale(2, 1)
         job.learn()
@@ -323,7 +323,7 @@ def test_model_of_another_job_can_be_promoted_and_demoted(
 ) -> None:
     """What a replica needs of it reaches replicas anywhere."""
     other = write_job(tmp_path, job="other", source={"format": "synthetic", "records": 500})
-    with LocalRun(resolve(load_job(other)), clock=SystemClock(), serve=False) as run:
+    with LocalRun(resolve_plan(load_job(other)), clock=SystemClock(), serve=False) as run:
         run.run()
     source = ModelSource("", other.read_text(), str(other), str(tmp_path))
     job.target.add_model(source, 0.0, new_columns=False)
@@ -401,11 +401,11 @@ def test_stop_saves_everything_and_either_fleet_can_resume(
     running_job.learn()
     running_job.stop()
     before = running_job.check()
-    store = OfflineStore.at(str(running_job.folder / "kept"))
+    store = OfflineStore.open(str(running_job.folder / "kept"))
     assert store.inspect_slot("user", None, 5, at=None) == store.inspect_slot(
         USER_SLOT, None, 5, at=None
     )
-    with in_this_process(running_job.folder) as again:
+    with running_locally(running_job.folder) as again:
         again.learn()
         again.stop()
         after = again.check()

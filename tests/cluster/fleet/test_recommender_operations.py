@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from tests.cluster.fleet.running import SHARDS, TIMEOUT_S, in_this_process, on_a_cluster
+from tests.cluster.fleet.running import SHARDS, TIMEOUT_S, running_locally, running_on_cluster
 from trilith.serving.client import PredictClient
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
@@ -45,7 +45,7 @@ def wait_for_standbys(job):
 
 @pytest.mark.local
 def test_each_event_counts_once_after_a_rollback_a_failover_and_resharding(tmp_path):
-    with in_this_process(tmp_path, **JOB) as job:
+    with running_locally(tmp_path, **JOB) as job:
         job.learn()
         good = job.target.create_snapshot("good")
         job.check(good)
@@ -75,7 +75,7 @@ def test_each_event_counts_once_after_kills_of_a_worker_and_a_shard(tmp_path, cl
         for pid in ray.get([actor.__ray_call__.remote(lambda _: os.getpid()) for actor in actors]):
             os.kill(pid, signal.SIGKILL)
 
-    with on_a_cluster(tmp_path, cluster, **JOB) as job:
+    with running_on_cluster(tmp_path, cluster, **JOB) as job:
         job.learn()
         wait_for_standbys(job)
         generation = job.target.status().shards[1].generation

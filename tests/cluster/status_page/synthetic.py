@@ -12,7 +12,7 @@ from numpy.random import default_rng
 from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.reports import GuardStatus, JobStatus
 from trilith.cluster.status_page.history import EVERY_S, StatusHistory
-from trilith.cluster.status_page.incidents import Incidents
+from trilith.cluster.status_page.incidents import IncidentLog
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
 from trilith.ingest.joiner.records import JoinCounts
 from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus, TableStatus
@@ -82,18 +82,18 @@ def job_at(second: float, dice: Generator) -> JobSnapshot:
 
 
 @cache
-def half_an_hour() -> tuple[JobSnapshot, StatusHistory, Incidents]:
+def healthy_job() -> tuple[JobSnapshot, StatusHistory, IncidentLog]:
     """A job that is well. All tests share it."""
-    return _half_an_hour()
+    return _build_healthy_job()
 
 
-def _half_an_hour() -> tuple[JobSnapshot, StatusHistory, Incidents]:
+def _build_healthy_job() -> tuple[JobSnapshot, StatusHistory, IncidentLog]:
     dice, history, clock = default_rng(7), StatusHistory(), ManualClock(BEGAN_US)
     job = job_at(0.0, dice)
     for number in range(1, SAMPLES + 1):
         job = job_at(number * EVERY_S, dice)
         history.record(job)
-    incidents = Incidents(clock)
+    incidents = IncidentLog(clock)
     for seconds, text in (
         (0, "resumed at epoch 8,112, 1,914,880 examples, from s3://models/recipes"),
         (701, "replica-1 has ended: its machine is gone; it is started again"),
@@ -105,9 +105,9 @@ def _half_an_hour() -> tuple[JobSnapshot, StatusHistory, Incidents]:
     return job, history, incidents
 
 
-def in_trouble() -> tuple[JobSnapshot, StatusHistory, Incidents]:
+def unhealthy_job() -> tuple[JobSnapshot, StatusHistory, IncidentLog]:
     """The same job once its data have gone bad, and a disk is full."""
-    job, history, incidents = _half_an_hour()
+    job, history, incidents = _build_healthy_job()
     dice = default_rng(8)
     for number in range(1, 49):
         later = job_at((SAMPLES + number) * EVERY_S, dice)
@@ -189,7 +189,9 @@ def _replica(number: int, epoch: int, second: float, dice: Generator) -> Replica
     latency = [0] * (len(LATENCY_BUCKETS_S) + 1)
     for place, bound in enumerate(LATENCY_BUCKETS_S):
         below = LATENCY_BUCKETS_S[place - 1] if place else 1e-9
-        latency[place] = int(calls * (_share(bound / middle_s) - _share(below / middle_s)))
+        latency[place] = int(
+            calls * (_latency_cdf(bound / middle_s) - _latency_cdf(below / middle_s))
+        )
     # Now and then some take longer.
     latency[12] += int(6 * (second + 90 * math.sin(second / 90)))
     return ReplicaHeartbeat(
@@ -219,6 +221,6 @@ def _replica(number: int, epoch: int, second: float, dice: Generator) -> Replica
 
 
 @cache
-def _share(times: float) -> float:
+def _latency_cdf(times: float) -> float:
     """Of requests that take at most so many times the median."""
     return 0.5 * (1 + math.erf(math.log(times) / 0.62 / math.sqrt(2)))

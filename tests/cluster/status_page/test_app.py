@@ -13,13 +13,13 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from tests.certificates import Authority
-from tests.cluster.status_page.synthetic import half_an_hour
+from tests.cluster.status_page.synthetic import healthy_job
 from trilith.base.clock import ManualClock
 from trilith.base.rpc.tls import Tls
-from trilith.base.rpc.tokens import Tokens, TokenSource
+from trilith.base.rpc.tokens import TokenChecker, TokenSource
 from trilith.base.rpc.web_server import WebServer
 from trilith.cluster.status_page.app import StatusApp
-from trilith.cluster.status_page.document import document
+from trilith.cluster.status_page.document import status_json
 from trilith.cluster.status_page.metrics import JobMetrics
 
 if TYPE_CHECKING:
@@ -34,13 +34,13 @@ TOKEN = "correct-horse"  # noqa: S105  # of a test
 @contextmanager
 def served(*, token: str | None = None, tls: Tls | None = None) -> Iterator[int]:
     """The port of a page."""
-    job, history, incidents = half_an_hour()
+    job, history, incidents = healthy_job()
     registry = CollectorRegistry()
     registry.register(JobMetrics(lambda: job))
-    tokens = None if token is None else Tokens([TokenSource(token)], ManualClock())
+    tokens = None if token is None else TokenChecker([TokenSource(token)], ManualClock())
     app = StatusApp(
         registry,
-        lambda after_s, coarse: document(job, history, incidents, after_s, coarse=coarse),
+        lambda after_s, coarse: status_json(job, history, incidents, after_s, coarse=coarse),
         tokens,
     )
     server = WebServer("127.0.0.1", 0, app, tls)

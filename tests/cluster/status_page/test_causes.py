@@ -12,8 +12,8 @@ from numpy.random import default_rng
 
 from tests.cluster.status_page.synthetic import job_at
 from trilith.cluster.coordinator.reports import LEVELS, GuardStatus, Kind, Level, Problem
-from trilith.cluster.status_page.causes import CAUSES, in_order
-from trilith.cluster.status_page.health import problems_of
+from trilith.cluster.status_page.causes import CAUSES, sort_problems
+from trilith.cluster.status_page.health import find_problems
 
 WELL = job_at(900.0, default_rng(1))
 FOUND = st.lists(st.tuples(st.sampled_from(get_args(Kind)), st.sampled_from(LEVELS)), max_size=12)
@@ -27,7 +27,7 @@ def test_each_problem_is_listed_once_after_its_cause_and_names_it(
         Problem(level, f"{number}: {kind}", "a guess", kind)
         for number, (kind, level) in enumerate(found)
     ]
-    reported = in_order(problems)
+    reported = sort_problems(problems)
     texts = [problem.text for problem in reported]
     assert len(set(texts)) == len(texts)
     # What is left out was wanted so.
@@ -64,7 +64,7 @@ def test_hung_leader_is_the_cause_of_stale_weights_and_stalled_training() -> Non
     ]
     away = {"shard-1.0": "no answer for 12 s"}
     job = replace(WELL, workers=stalled, replicas=old, absent=away)
-    cause, *others = problems_of(job)
+    cause, *others = find_problems(job)
     assert cause.text == "shard-1.0, which leads shard 1, is down: no answer for 12 s"
     assert [problem.text for problem in others] == [
         "Training has stalled for 12 s, although the stream has more records",
@@ -79,7 +79,7 @@ def test_stale_weights_are_not_reported_during_a_pause_or_hold() -> None:
     ]
     for change in ({"paused": ("publishing",)}, {"guard": GuardStatus("holding", ("odd",))}):
         job = replace(WELL, replicas=old, status=replace(WELL.status, **change))
-        assert [problem.kind for problem in problems_of(job)] in (["paused"], ["guard"])
+        assert [problem.kind for problem in find_problems(job)] in (["paused"], ["guard"])
 
 
 def test_replica_stuck_on_a_hung_leader_does_not_blame_another_replica() -> None:
@@ -89,7 +89,7 @@ def test_replica_stuck_on_a_hung_leader_does_not_blame_another_replica() -> None
     job = replace(
         WELL, replicas=[replace(WELL.replicas[0], status=behind), *WELL.replicas[1:]], absent=away
     )
-    causes = {problem.text: problem.cause for problem in problems_of(job)}
+    causes = {problem.text: problem.cause for problem in find_problems(job)}
     assert "shard-1.0" in causes["Replica 0: shard 1 does not answer"]
 
 
@@ -99,7 +99,7 @@ def test_unrelated_processes_are_not_blamed_for_stale_weights() -> None:
     ]
     away = {"shard-0.1": "no answer for 12 s", "replica-2": "no answer for 12 s"}
     job = replace(WELL, replicas=old, absent=away)
-    assert {problem.cause for problem in problems_of(job)} == {""}
+    assert {problem.cause for problem in find_problems(job)} == {""}
     both = replace(job, absent={**away, "shard-1.0": "no answer for 12 s"})
-    causes = {problem.text: problem.cause for problem in problems_of(both)}
+    causes = {problem.text: problem.cause for problem in find_problems(both)}
     assert "shard-1.0" in causes["The served weights are 12 s old"]

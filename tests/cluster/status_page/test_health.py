@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Literal
 import pytest
 from numpy.random import default_rng
 
-from tests.cluster.status_page.synthetic import half_an_hour, in_trouble, job_at
+from tests.cluster.status_page.synthetic import healthy_job, job_at, unhealthy_job
 from trilith.cluster.coordinator.reports import GuardStatus, ServedModel, Trainer
-from trilith.cluster.status_page.health import problems_of
+from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.joiner.status import JoinStatus
 from trilith.ps.block.block import Cursor
@@ -28,13 +28,13 @@ WELL = job_at(900.0, default_rng(1))
 
 
 def test_healthy_job_has_no_problems() -> None:
-    job, _, _ = half_an_hour()
-    assert problems_of(job) == []
+    job, _, _ = healthy_job()
+    assert find_problems(job) == []
 
 
 def test_problems_are_sorted_by_severity() -> None:
-    job, _, _ = in_trouble()
-    found = problems_of(job)
+    job, _, _ = unhealthy_job()
+    found = find_problems(job)
     assert [problem.level for problem in found] == ["bad", "bad", "warning", "warning"]
     assert found[0].text.startswith("The guard is holding back model updates: category is missing")
     assert "model version 6,810" in found[0].advice
@@ -47,7 +47,7 @@ def test_alarm_shows_three_reasons_and_the_replica_versions() -> None:
         guard = GuardStatus("holding", tuple("abcde"), 0, epoch)
         status = replace(WELL.status, guard=guard, models=promoted)
         replicas = [replace(replica, models=models) for replica in WELL.replicas]
-        return problems_of(replace(WELL, status=status, replicas=replicas))[0]
+        return find_problems(replace(WELL, status=status, replicas=replicas))[0]
 
     found = alarm(0, epochs=(160, 160))
     assert found.text.endswith("updates: a; b; c; and 2 more")
@@ -56,7 +56,7 @@ def test_alarm_shows_three_reasons_and_the_replica_versions() -> None:
     assert found.advice == "replicas serve new at version 9 until the data is normal again"
 
 
-def stale(job: JobSnapshot) -> JobSnapshot:
+def with_stale_replicas(job: JobSnapshot) -> JobSnapshot:
     old = [replace(replica, status=replace(replica.status, age_s=42.0)) for replica in job.replicas]
     return replace(job, replicas=old)
 
@@ -119,7 +119,7 @@ def with_workers(job: JobSnapshot, **changes: Any) -> JobSnapshot:
             lambda job: with_workers(job, stalled_s=7.0, stalled_at="push"),
             "Training has stalled for 7 s, although the stream has more records",
         ),
-        (stale, "42 s old"),
+        (with_stale_replicas, "42 s old"),
         (
             lambda job: replace(
                 job,
@@ -133,16 +133,16 @@ def with_workers(job: JobSnapshot, **changes: Any) -> JobSnapshot:
 def test_each_problem_has_a_message(
     change: Callable[[JobSnapshot], JobSnapshot], text: str
 ) -> None:
-    [problem] = problems_of(change(WELL))
+    [problem] = find_problems(change(WELL))
     assert text in problem.text
 
 
 def test_standby_that_cannot_follow_reports_the_reason() -> None:
     alone = [replace(shard, standby_epoch=None) for shard in WELL.status.shards]
     job = replace(WELL, status=replace(WELL.status, shards=alone))
-    [problem] = problems_of(job)
+    [problem] = find_problems(job)
     assert (problem.text, problem.advice) == ("Shard 0, 1 has no standby", "a standby is starting")
-    [problem] = problems_of(replace(job, standby_faults={1: "a base is damaged"}))
+    [problem] = find_problems(replace(job, standby_faults={1: "a base is damaged"}))
     assert problem.advice == "the standby cannot follow its leader: a base is damaged"
 
 
@@ -152,46 +152,51 @@ def test_unready_replica_reports_the_reason() -> None:
         replace(replica, status=replace(replica.status, ready=False, last_error=fault))
         for replica in WELL.replicas
     ]
-    [problem] = problems_of(replace(WELL, replicas=idle))
+    [problem] = find_problems(replace(WELL, replicas=idle))
     assert problem.advice == fault
-    [problem] = problems_of(replace(WELL, replicas=[*WELL.replicas[:2], idle[2]]))
+    [problem] = find_problems(replace(WELL, replicas=[*WELL.replicas[:2], idle[2]]))
     assert problem.advice == f"the other replicas are serving; {fault}"
 
 
 def test_miscalibration_within_sampling_noise_is_not_reported() -> None:
     status = replace(WELL.status, metrics={"window_calibration": 1.31})
-    assert problems_of(replace(WELL, status=status, window_positives=100.0)) == []
+    assert find_problems(replace(WELL, status=status, window_positives=100.0)) == []
 
 
 def test_failed_requests_are_reported_but_invalid_requests_are_not() -> None:
     def requested(**by_code: int) -> JobSnapshot:
         return replace(WELL, lately=RequestCounts(by_code))
 
-    assert problems_of(requested(OK=500, INVALID_ARGUMENT=400)) == []
-    assert problems_of(requested(OK=3, INTERNAL=1)) == []  # too few to say
-    [problem] = problems_of(requested(OK=800, RESOURCE_EXHAUSTED=200))
+    assert find_problems(requested(OK=500, INVALID_ARGUMENT=400)) == []
+    assert find_problems(requested(OK=3, INTERNAL=1)) == []  # too few to say
+    [problem] = find_problems(requested(OK=800, RESOURCE_EXHAUSTED=200))
     assert problem.text == "20% of requests fail, most with RESOURCE_EXHAUSTED"
     assert "add more" in problem.advice
 
 
 def test_stale_weights_are_not_a_problem_without_new_training() -> None:
-    finished = stale(replace(WELL, status=replace(WELL.status, state="finished")))
-    assert problems_of(finished) == []
+    finished = with_stale_replicas(replace(WELL, status=replace(WELL.status, state="finished")))
+    assert find_problems(finished) == []
     sealed = [replace(shard, epoch=shard.epoch + 1) for shard in WELL.status.shards]
-    [problem] = problems_of(replace(finished, status=replace(finished.status, shards=sealed)))
+    [problem] = find_problems(replace(finished, status=replace(finished.status, shards=sealed)))
     assert "42 s old" in problem.text
 
 
 def test_job_catching_up_on_history_still_reports_leaderless_shards() -> None:
     """What users get is as old as that history meanwhile, which is no fault."""
     state = str(HistoryProgress(0.63, 240.0))
-    assert problems_of(stale(replace(WELL, status=replace(WELL.status, state=state)))) == []
+    assert (
+        find_problems(with_stale_replicas(replace(WELL, status=replace(WELL.status, state=state))))
+        == []
+    )
     status = replace(WELL.status, state=state)
     alone = replace(WELL, status=status, leaders={0: "shard-0.0"})
-    assert [problem.text for problem in problems_of(alone)] == ["1 shard without a leader"]
+    assert [problem.text for problem in find_problems(alone)] == ["1 shard without a leader"]
 
 
-def behind(trainer: Trainer, *, label: Literal["live", "candidate"] = "live") -> JobSnapshot:
+def with_external_trainer(
+    trainer: Trainer, *, label: Literal["live", "candidate"] = "live"
+) -> JobSnapshot:
     """The job whose servers answer with a model that another job learns."""
     share = 1.0 if label == "live" else 0.05
     other = ServedModel("new", label, share, 3, 3, 0.0, 900.0, 10, trainer=trainer)
@@ -220,21 +225,21 @@ NEW = Trainer("new", "s3://models/new", "alive", "ml-7", 4711, 900.0, 1_700_000_
 def test_trainer_problems_of_a_served_model_are_reported(
     state: TrainerState, level: Level, text: str
 ) -> None:
-    [problem] = problems_of(behind(replace(NEW, state=state)))
+    [problem] = find_problems(with_external_trainer(replace(NEW, state=state)))
     assert problem.level == level
     assert text in problem.text
-    [problem] = problems_of(behind(replace(NEW, state=state), label="candidate"))
+    [problem] = find_problems(with_external_trainer(replace(NEW, state=state), label="candidate"))
     assert problem.level == "warning"
     assert "challenger new, which serves 5 % of the requests," in problem.text
 
 
 def test_promoted_model_with_an_idle_stream_is_healthy_at_any_age() -> None:
     """Nor is the age of the job's own model, which nobody gets."""
-    assert problems_of(stale(behind(NEW))) == []
+    assert find_problems(with_stale_replicas(with_external_trainer(NEW))) == []
 
 
 def test_every_problem_on_the_page_is_exported_to_prometheus() -> None:
     job = replace(WELL, lately=RequestCounts({"OK": 800, "RESOURCE_EXHAUSTED": 200}))
     families = {family.name: family for family in JobMetrics(lambda: job).collect()}
     reported = {sample.labels["kind"] for sample in families["trilith_job_problem"].samples}
-    assert reported == {problem.kind for problem in problems_of(job)} == {"requests"}
+    assert reported == {problem.kind for problem in find_problems(job)} == {"requests"}

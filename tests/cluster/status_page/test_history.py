@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 from numpy.random import default_rng
 
-from tests.cluster.status_page.synthetic import half_an_hour, job_at
+from tests.cluster.status_page.synthetic import healthy_job, job_at
 from trilith.base.metrics import summed
 from trilith.cluster.status_page.history import EVERY_S, StatusHistory
 from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def test_last_half_hour_is_kept_in_full_and_the_last_day_as_averages() -> None:
-    _, history, _ = half_an_hour()
+    _, history, _ = healthy_job()
     fine, coarse = history.series(), history.series(coarse=True)
     assert len(fine.at_s) == 900
     assert len(coarse.at_s) == 900 // 60
@@ -26,7 +26,7 @@ def test_last_half_hour_is_kept_in_full_and_the_last_day_as_averages() -> None:
     assert history.series(fine.at_s[-3]).at_s == fine.at_s[-2:]
 
 
-def responded(job: JobSnapshot, process: str, calls: int) -> JobSnapshot:
+def with_responses(job: JobSnapshot, process: str, calls: int) -> JobSnapshot:
     replica = job.replicas[0]
     counts = replace(replica.counts, requests=RequestCounts({"OK": calls}))
     return replace(job, replicas=[replace(replica, process=process, counts=counts)])
@@ -35,7 +35,7 @@ def responded(job: JobSnapshot, process: str, calls: int) -> JobSnapshot:
 def test_restarted_replica_counts_from_zero() -> None:
     history, dice = StatusHistory(), default_rng(3)
     for number, (process, calls) in enumerate([("a", 100), ("a", 160), ("b", 20), ("b", 50)]):
-        history.record(responded(job_at(EVERY_S * number, dice), process, calls))
+        history.record(with_responses(job_at(EVERY_S * number, dice), process, calls))
     assert history.lately.calls == 60 + 20 + 30
     assert history.latest.requests_per_s == pytest.approx(110 / (3 * EVERY_S))
 
@@ -45,7 +45,7 @@ def test_requests_served_before_a_takeover_do_not_count_as_recent() -> None:
     history, job = StatusHistory(), job_at(0.0, default_rng(3))
     history.record(replace(job, replicas=[]))
     for number, calls in enumerate([7_000_000, 7_000_040], 1):
-        history.record(responded(job_at(EVERY_S * number, default_rng(3)), "a", calls))
+        history.record(with_responses(job_at(EVERY_S * number, default_rng(3)), "a", calls))
     assert history.lately.calls == 40
 
 

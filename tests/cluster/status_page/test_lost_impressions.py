@@ -7,10 +7,10 @@ import pytest
 from tests.cluster.status_page.test_health import WELL
 from trilith.base.clock import ManualClock
 from trilith.base.metrics import summed
-from trilith.cluster.status_page.health import problems_of
+from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.joiner.records import JoinCounts
-from trilith.ingest.joiner.status import JoinStatus, JoinWatch
+from trilith.ingest.joiner.status import JoinStallDetector, JoinStatus
 from trilith.serving.server.request_counts import RequestCounts
 
 
@@ -31,7 +31,7 @@ def job_with(total, lately):
 def test_drops_are_reported_while_they_happen_or_are_a_notable_share(written, is_current, levels):
     total = counts(written, {"too large": 1, "write failed": 4})
     before = counts(written, {"too large": 1}) if is_current else total
-    found = problems_of(job_with(total, summed(RequestCounts, [total.since(before)])))
+    found = find_problems(job_with(total, summed(RequestCounts, [total.since(before)])))
     assert [problem.level for problem in found] == levels
     for problem in found:
         reasons = "(write failed: 4, too large: 1)"
@@ -41,13 +41,13 @@ def test_drops_are_reported_while_they_happen_or_are_a_notable_share(written, is
 
 def test_advice_matches_the_cause_of_the_current_drops():
     total = counts(10, {"queue full": 9, "write failed": 1})
-    [found] = problems_of(job_with(total, counts(0, {"write failed": 1})))
+    [found] = find_problems(job_with(total, counts(0, {"write failed": 1})))
     assert found.advice.startswith("free space")
 
 
 def test_the_joiners_drops_are_reported_but_not_its_duplicates():
     joining = JoinStatus(JoinCounts(100, duplicates=50, too_late=2), earlier=JoinCounts())
-    [found] = problems_of(replace(WELL, joining=joining))
+    [found] = find_problems(replace(WELL, joining=joining))
     assert found.text == (
         "In the last 10 minutes, the joiner has dropped 2 of 100 impressions (too late: 2)"
     )
@@ -57,12 +57,12 @@ def test_the_joiners_drops_are_reported_but_not_its_duplicates():
 @pytest.mark.parametrize("old_losses", [0, 10**8])
 def test_joiner_drops_are_reported_for_ten_minutes_regardless_of_history(old_losses):
     clock, joined = ManualClock(), JoinCounts(10**9, too_late=old_losses)
-    watch, texts = JoinWatch(clock), {}
+    watch, texts = JoinStallDetector(clock), {}
     for second in range(0, 1_000, 5):
         joined.impressions += 10
         joined.unusable_impressions += 3 * (second == 105)
         watch.record(joined, second)
-        if found := problems_of(replace(WELL, joined=joined, joining=watch.state)):
+        if found := find_problems(replace(WELL, joined=joined, joining=watch.state)):
             texts[second] = found[0].text
         clock.advance_s(5)
     assert [*texts] == [*range(105, 710, 5)]
@@ -71,7 +71,7 @@ def test_joiner_drops_are_reported_for_ten_minutes_regardless_of_history(old_los
 
 def test_counts_reverted_by_a_failed_commit_are_not_reported_as_lost():
     joining = JoinStatus(JoinCounts(100, too_late=1), earlier=JoinCounts(200, too_late=2))
-    assert problems_of(replace(WELL, joining=joining)) == []
+    assert find_problems(replace(WELL, joining=joining)) == []
 
 
 def test_job_metrics_include_written_and_dropped_impressions_per_replica():

@@ -13,8 +13,8 @@ import pytest
 from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.browser import LEAST_INK, Look, browser, ink, opened, photograph
-from tests.cluster.status_page.synthetic import half_an_hour, in_trouble
+from tests.browser import LEAST_INK, Look, browser, chart_coverage, open_page, take_screenshot
+from tests.cluster.status_page.synthetic import healthy_job, unhealthy_job
 from tests.conditions import until
 from tests.worker.test_reach import small_metrics
 from trilith.api.loop import Loop
@@ -22,12 +22,12 @@ from trilith.base.clock import SystemClock
 from trilith.base.rpc.web_server import WebServer
 from trilith.cluster.coordinator.reports import Operation
 from trilith.cluster.status_page.app import StatusApp
-from trilith.cluster.status_page.document import document
+from trilith.cluster.status_page.document import status_json
 from trilith.demo.job import JOB_TEXT
 from trilith.demo.run import SPEED
 from trilith.demo.site import ClickModel, Site
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
     from trilith.cluster.status_page.history import StatusHistory
-    from trilith.cluster.status_page.incidents import Incidents
+    from trilith.cluster.status_page.incidents import IncidentLog
     from trilith.cluster.status_page.snapshot import JobSnapshot
 
 pytestmark = pytest.mark.system
@@ -47,11 +47,11 @@ TIMEOUT_S = 120.0
 
 
 @contextmanager
-def served(synthetic: tuple[JobSnapshot, StatusHistory, Incidents]) -> Iterator[str]:
+def served(synthetic: tuple[JobSnapshot, StatusHistory, IncidentLog]) -> Iterator[str]:
     """The URL of a made-up job's page."""
 
     def reported(after_s: float, coarse: bool) -> bytes:
-        return document(*synthetic, after_s, coarse=coarse)
+        return status_json(*synthetic, after_s, coarse=coarse)
 
     server = WebServer("127.0.0.1", 0, StatusApp(CollectorRegistry(), reported, None))
     try:
@@ -61,22 +61,22 @@ def served(synthetic: tuple[JobSnapshot, StatusHistory, Incidents]) -> Iterator[
 
 
 def test_running_operation_shows_why_it_is_waiting(browser: Browser) -> None:
-    job, history, incidents = half_an_hour()
+    job, history, incidents = healthy_job()
     waiting = Operation("reshard to 3", "room for shard 2", job.status.now_us - 40_000_000, True)
     job = replace(job, status=replace(job.status, operations=(waiting,)))
-    with served((job, history, incidents)) as url, opened(browser, url, "light") as page:
+    with served((job, history, incidents)) as url, open_page(browser, url, "light") as page:
         reported = "In progress for 40 s: reshard to 3, waiting for room for shard 2."
         page.locator("#summary", has_text=reported).wait_for()
 
 
 @pytest.mark.parametrize("look", ["light", "dark", "phone"])
 def test_page_shows_a_healthy_job_at_a_glance(browser: Browser, look: Look) -> None:
-    with served(half_an_hour()) as url, opened(browser, url, look) as page:
+    with served(healthy_job()) as url, open_page(browser, url, look) as page:
         page.get_by_role("heading", name="All is well").wait_for()
         page.locator(".charts canvas").nth(5).wait_for()
-        photograph(page, f"status-{look}")
-        assert len(ink(page)) == 6
-        assert min(ink(page)) > LEAST_INK
+        take_screenshot(page, f"status-{look}")
+        assert len(chart_coverage(page)) == 6
+        assert min(chart_coverage(page)) > LEAST_INK
         assert page.locator("#problems li").count() == 0
         assert page.locator("#feed").is_hidden()
         # Nothing runs out of the window.
@@ -85,12 +85,12 @@ def test_page_shows_a_healthy_job_at_a_glance(browser: Browser, look: Look) -> N
 
 @pytest.mark.parametrize("look", ["light", "phone"])
 def test_a_feed_shows_its_coverage_waits_and_sources(browser: Browser, look: Look) -> None:
-    job, history, incidents = half_an_hour()
+    job, history, incidents = healthy_job()
     metrics = {**job.status.metrics, **small_metrics().earnings.metrics()}
     job = replace(job, status=replace(job.status, metrics=metrics))
-    with served((job, history, incidents)) as url, opened(browser, url, look) as page:
+    with served((job, history, incidents)) as url, open_page(browser, url, look) as page:
         page.locator("#sources table").wait_for()
-        photograph(page, f"status-feed-{look}")
+        take_screenshot(page, f"status-feed-{look}")
         text = " ".join(page.locator("#feed").inner_text().split())
         for part in ("coverage 75 %", "median 30 s", "p90 2 min", "trial 5 1 20 % own items 3 2"):
             assert part in text
@@ -98,10 +98,10 @@ def test_a_feed_shows_its_coverage_waits_and_sources(browser: Browser, look: Loo
 
 
 def test_page_lists_the_problems_of_an_unhealthy_job(browser: Browser) -> None:
-    with served(in_trouble()) as url, opened(browser, url) as page:
+    with served(unhealthy_job()) as url, open_page(browser, url) as page:
         page.get_by_role("heading", name="4 problems need attention").wait_for()
         page.locator(".charts canvas").nth(5).wait_for()
-        photograph(page, "status-trouble")
+        take_screenshot(page, "status-trouble")
         assert "The guard is holding back" in page.locator("#problems li").first.inner_text()
         page.get_by_role("button", name="24 h").click()
         page.locator("button[aria-pressed=true]", has_text="24 h").wait_for()
@@ -114,7 +114,7 @@ def exported(url: str) -> set[str]:
         return {sample.name for family in families for sample in family.samples}
 
 
-def asked_for(url: str) -> set[str]:
+def dashboard_metric_names(url: str) -> set[str]:
     """The names of metrics in the dashboard for Grafana."""
     with urllib.request.urlopen(f"{url}/grafana.json", timeout=TIMEOUT_S) as response:
         panels = json.load(response)["panels"]
@@ -128,7 +128,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The URL of the page of a job that runs in this process, with all parts that a job can have."""
     text = f"{JOB_TEXT}  standbys: 1\n".replace("\nserve:\n", "\nserve:\n  random_share: 0.5\n")
     folder = tmp_path_factory.mktemp("job")
-    plan = resolve(parse_job(text, file="job.yaml", folder=folder), follow=True)
+    plan = resolve_plan(parse_job(text, file="job.yaml", folder=folder), follow=True)
     warm_up(plan)
     clock = SystemClock()
     with Loop(plan) as loop:
@@ -147,15 +147,15 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 def test_running_job_exports_the_metrics_that_the_dashboard_queries(running: str) -> None:
     # There are samples of it only once something is quarantined.
-    requested = asked_for(running) - {"trilith_training_quarantined_total"}
+    requested = dashboard_metric_names(running) - {"trilith_training_quarantined_total"}
     until(lambda: requested <= exported(running), lambda: f"{requested - exported(running)}")
 
 
 def test_page_of_a_running_job_updates_live(running: str, browser: Browser) -> None:
-    with opened(browser, running) as page:
+    with open_page(browser, running) as page:
         page.locator(".charts canvas").nth(5).wait_for()
         before = page.locator("#about").inner_text()
         page.wait_for_function(
             "before => document.querySelector('#about').innerText !== before", arg=before
         )
-        photograph(page, "status-demo")
+        take_screenshot(page, "status-demo")

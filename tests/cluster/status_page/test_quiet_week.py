@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from tests.cluster.status_page.synthetic import half_an_hour
+from tests.cluster.status_page.synthetic import healthy_job
 from tests.cluster.status_page.week import (
     HOUR_S,
     MINUTE_S,
@@ -21,8 +21,8 @@ from tests.cluster.status_page.week import (
     Stall,
     Week,
 )
-from trilith.cluster.status_page.app import asset
-from trilith.cluster.status_page.health import problems_of
+from trilith.cluster.status_page.app import read_asset
+from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.metrics import JobMetrics
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.status_page.snapshot import JobSnapshot
 
-RULES = asset("trilith.cluster.status_page", "alerts.yml")
+RULES = read_asset("trilith.cluster.status_page", "alerts.yml")
 # On the third day at noon, for two minutes.
 NOON_S = 2 * 86_400 + 12 * HOUR_S
 SCRAPED_S = 15
@@ -40,7 +40,7 @@ SCRAPED_S = 15
 def test_stream_that_is_idle_at_night_causes_no_problems_for_a_week() -> None:
     seen = 0
     for second, job in Week().snapshots():
-        assert problems_of(job) == [], second
+        assert find_problems(job) == [], second
         seen += 1
     assert seen == WEEK_S // STEP_S - 1
 
@@ -48,7 +48,7 @@ def test_stream_that_is_idle_at_night_causes_no_problems_for_a_week() -> None:
 @pytest.mark.parametrize(("of", "within_s"), [("workers", 6), ("joiner", 6)])
 def test_stall_is_reported_within_seconds_and_cleared_when_it_ends(of: str, within_s: int) -> None:
     stall = Stall(NOON_S, NOON_S + 120, of)
-    reported = [second for second, job in Week(stall).snapshots() if problems_of(job)]
+    reported = [second for second, job in Week(stall).snapshots() if find_problems(job)]
     assert reported == list(range(reported[0], stall.end_s))
     assert reported[0] <= stall.begin_s + within_s
 
@@ -56,7 +56,7 @@ def test_stall_is_reported_within_seconds_and_cleared_when_it_ends(of: str, with
 def test_alert_rules_use_only_exported_metrics() -> None:
     rules = [rule for group in yaml.safe_load(RULES)["groups"] for rule in group["rules"]]
     names = {name for rule in rules for name in re.findall(r"\b(?:trilith_\w+|up)\b", rule["expr"])}
-    exported = {family.name for family in JobMetrics(lambda: half_an_hour()[0]).collect()}
+    exported = {family.name for family in JobMetrics(lambda: healthy_job()[0]).collect()}
     assert names - {"up"} <= exported
     assert len(names) > 1
 
@@ -83,7 +83,7 @@ def test_prometheus_alerts_only_on_a_stall(stall: Stall | None, tmp_path: Path) 
         for second in range(begin_s, end_s, 60 if stall else HOUR_S)
     ]
     times = range(0, end_s - begin_s, 60 if stall else HOUR_S)
-    (tmp_path / "alerts.yml").write_bytes(without_words(RULES))
+    (tmp_path / "alerts.yml").write_bytes(without_annotations(RULES))
     test = {
         "interval": f"{every_s}s",
         "input_series": [
@@ -112,7 +112,7 @@ def test_prometheus_alerts_only_on_a_stall(stall: Stall | None, tmp_path: Path) 
     assert found.returncode == 0, found.stdout + found.stderr
 
 
-def without_words(rules: bytes) -> bytes:
+def without_annotations(rules: bytes) -> bytes:
     """The rules without annotations, which promtool would compare as well."""
     found: dict[str, Any] = yaml.safe_load(rules)
     for group in found["groups"]:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.cluster.status_page.synthetic import half_an_hour
+from tests.cluster.status_page.synthetic import healthy_job
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.worker.counters import TrainingCounters
 
@@ -23,7 +23,7 @@ T = "training"
     ],
 )
 def test_counters_increase_only_with_new_work(is_resumed, readings, exported):
-    first, found = half_an_hour()[0], []
+    first, found = healthy_job()[0], []
     metrics = JobMetrics(lambda: job)
     for state, generation, count in readings:
         shards = [replace(shard, pushes_applied=count) for shard in first.status.shards]
@@ -40,7 +40,7 @@ def test_counters_increase_only_with_new_work(is_resumed, readings, exported):
 
 
 def test_a_resumed_job_counts_the_first_records_of_a_new_reason():
-    first = half_an_hour()[0]
+    first = healthy_job()[0]
     metrics = JobMetrics(lambda: job)
     for state, quarantined in (("starting", {}), (T, {"old": 900}), (T, {"old": 902, "new": 500})):
         status = replace(first.status, state=state, quarantined=quarantined)

@@ -10,9 +10,9 @@ from numpy.random import default_rng
 from tests.cluster.status_page.synthetic import BEGAN_US, WORKERS, job_at
 from trilith.base.clock import ManualClock
 from trilith.ingest.joiner.records import JoinCounts
-from trilith.ingest.joiner.status import JoinWatch
-from trilith.worker.heartbeat_thread import heartbeat_of
-from trilith.worker.stages import Stages
+from trilith.ingest.joiner.status import JoinStallDetector
+from trilith.worker.heartbeat_thread import build_heartbeat
+from trilith.worker.stages import StageTimer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -40,9 +40,9 @@ class Week:
 
     def __init__(self, stall: Stall | None = None) -> None:
         self._clock = ManualClock(BEGAN_US)
-        self._stages = [Stages(self._clock) for _ in range(WORKERS)]
-        self._joining = JoinWatch(self._clock)
-        self._joining.begin(_IDLE_S + 15.0)
+        self._stages = [StageTimer(self._clock) for _ in range(WORKERS)]
+        self._joining = JoinStallDetector(self._clock)
+        self._joining.mark_started(_IDLE_S + 15.0)
         self._stall = stall
         self._counts = JoinCounts()
         self._newest_s = 0
@@ -71,7 +71,7 @@ class Week:
         if not (hangs and stall is not None and stall.of == "workers"):
             for stages in self._stages:
                 # By day a batch was learned, by night the stream said that it has none.
-                stages.moved()
+                stages.record_progress()
         if is_day(second):
             self._newest_s = second
             self._counts.impressions = second // _EVENT_EVERY_S
@@ -85,7 +85,7 @@ class Week:
 
     def _snapshot(self, job: JobSnapshot) -> JobSnapshot:
         workers = [
-            heartbeat_of(replace(worker, phase="learning"), stages, worker.examples_per_s, None)
+            build_heartbeat(replace(worker, phase="learning"), stages, worker.examples_per_s, None)
             for worker, stages in zip(job.workers, self._stages, strict=True)
         ]
         return replace(job, workers=workers, joined=self._counts, joining=self._joining.state)

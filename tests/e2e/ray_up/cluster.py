@@ -36,7 +36,7 @@ _ENVIRONMENT = {
 }
 
 
-def missing_here() -> str | None:
+def install_requirements() -> str | None:
     """Install what is needed. Why it cannot be, if it cannot."""
     done = subprocess.run(
         [_INSTALL], capture_output=True, text=True, timeout=_INSTALL_S, check=False
@@ -78,7 +78,7 @@ class Cluster:
         self.jobs = folder / "jobs"
         self.jobs.mkdir()
         self.config = folder / "config.yaml"
-        self.config.write_text(yaml.safe_dump(self._edited(wheel, addresses)))
+        self.config.write_text(yaml.safe_dump(self._edit_config(wheel, addresses)))
         self.machines: list[Machine] = []
         try:
             for number, address in enumerate(addresses):
@@ -97,9 +97,9 @@ class Cluster:
 
     def ray(self, command: str, *arguments: object, deadline_s: float) -> Said:
         """`ray COMMAND CONFIG ARGUMENTS`, as the operator calls it, to its end."""
-        return self.begin_ray(command, *arguments).end(deadline_s)
+        return self.start_ray_command(command, *arguments).end(deadline_s)
 
-    def begin_ray(self, command: str, *arguments: object) -> Command:
+    def start_ray_command(self, command: str, *arguments: object) -> Command:
         """The same, without waiting."""
         return self.machines[0].begin(
             *_RAY, command, self.config, *arguments, environment={"HOME": str(self._operator)}
@@ -110,7 +110,7 @@ class Cluster:
         for machine in self.machines:
             machine.close()
 
-    def _edited(self, wheel: Path, addresses: Sequence[str]) -> dict[str, Any]:
+    def _edit_config(self, wheel: Path, addresses: Sequence[str]) -> dict[str, Any]:
         """What a reader of the template changes, and nothing else."""
         config: dict[str, Any] = yaml.safe_load(TEMPLATE.read_text())
         config["cluster_name"] = f"trilith-{self.folder.parent.name}-{self.folder.name}"
@@ -124,7 +124,7 @@ class Cluster:
         return config
 
 
-def lend_compiled_kernels(venv: Path) -> None:
+def copy_compiled_kernels(venv: Path) -> None:
     """Give an installed Trilith what this checkout has compiled: each machine takes a minute otherwise.
 
     The sources are the same; numba looks at their time stamps, and where they stand does not matter.

@@ -48,7 +48,7 @@ def why_unavailable(*programs: str) -> str | None:
 
 
 class Host:
-    """A machine on own_network() with its own processes, name and home directory. All hosts share the file system."""
+    """A machine on isolated_network() with its own processes, name and home directory. All hosts share the file system."""
 
     def __init__(
         self, folder: Path, number: int, environment: Mapping[str, str], stack: ExitStack

@@ -67,11 +67,11 @@ class Killer:
     oldest_s: dict[str, float] = field(default_factory=dict)
     _end: Callable[[int], None] = kill
 
-    def strike(self, blow: Blow) -> float:
+    def inject_fault(self, blow: Blow) -> float:
         """Wait for a random instant at which all is well, have it happen, wait until it is made up for; how long that took."""
-        rest_s = self.world.wait("all is well again", self.world.is_well)
+        rest_s = self.world.wait("all is well again", self.world.is_healthy)
         print(f"well after another {rest_s:.1f} s")
-        beside = None if blow.beside is None else self._pid_of(self._one_of(blow.beside))
+        beside = None if blow.beside is None else self._pid_of(self._random_member(blow.beside))
         self.world.pass_time(self.rng.uniform(0.0, _LONGEST_PEACE_S))
 
         def end(pid: int) -> None:
@@ -81,14 +81,14 @@ class Killer:
 
         self._end = end
         self.world.load.oldest_s = 0.0
-        seconds = self._wake(blow.kind) if blow.how == "wakes" else self._strike(blow.kind)
-        self.world.wait("all is well after it", self.world.is_well)
+        seconds = self._wake(blow.kind) if blow.how == "wakes" else self._inject(blow.kind)
+        self.world.wait("all is well after it", self.world.is_healthy)
         self.recovered_s[str(blow)].append(seconds)
         self.oldest_s[str(blow)] = max(self.world.load.oldest_s, self.oldest_s.get(str(blow), 0.0))
         print(f"{blow}: {seconds:.2f} s; {self.world.load.responded} predictions")
         return seconds
 
-    def _strike(self, kind: Kind) -> float:
+    def _inject(self, kind: Kind) -> float:
         return {
             "shard": self._kill_leader,
             "standby": self._kill_standby,
@@ -102,17 +102,17 @@ class Killer:
 
     def _wake(self, kind: Kind) -> float:
         """From when it goes on, until everything is learned from."""
-        world, pid = self.world, self._pid_of(self._one_of(kind))
+        world, pid = self.world, self._pid_of(self._random_member(kind))
         seconds = _SHORTEST_S * (_LONGEST_S / _SHORTEST_S) ** self.rng.uniform()
         print(f"{kind} stands still for {seconds:.1f} s")
         self._end(pid)
         world.pass_time(seconds)
         wake(pid)
         responded = world.load.responded
-        learned_s = world.wait_learning()
+        learned_s = world.wait_for_training()
         return learned_s + world.wait("serving goes on", lambda: world.load.responded > responded)
 
-    def _one_of(self, kind: Kind) -> str:
+    def _random_member(self, kind: Kind) -> str:
         """The name of any member of a kind."""
         sight = self.world.sight
         if kind in ("shard", "standby"):
@@ -169,7 +169,7 @@ class Killer:
 
     def _kill_standby(self) -> float:
         """Until there is another one."""
-        world, name = self.world, self._one_of("standby")
+        world, name = self.world, self._random_member("standby")
         pid = self._pid_of(name)
         self._end(pid)
 
@@ -188,7 +188,7 @@ class Killer:
             if owner == worker
         ]
         self._kill_process(f"worker-{worker}")
-        return world.wait_learning(owned)
+        return world.wait_for_training(owned)
 
     def _kill_replica(self) -> float:
         """Until it is ready again."""
@@ -236,7 +236,7 @@ class Killer:
     def _lose_machine(self) -> float:
         """Until all shards learn and all replicas are ready, without it; then a new one comes."""
         world = self.world
-        members = world.seen(world.sight.everybody)
+        members = world.seen(world.sight.all_members)
         on = Counter(member.node for member in members.values())
         losable = [node for node in world.machines.ids() if on[node]]
         assert losable, "nothing runs but on the head"
@@ -251,7 +251,7 @@ class Killer:
         leaders = [world.seen(partial(world.sight.leader, shard)) for shard in range(SHARDS)]
         dead = {leader[1].process for leader in leaders if leader is not None and leader[0] in lost}
         began_s = world.clock.monotonic_s()
-        world.machines.lose(node)
+        world.machines.kill_machine(node)
 
         def all_led() -> bool:
             now = [world.sight.leader(shard) for shard in range(SHARDS)]
@@ -259,14 +259,14 @@ class Killer:
 
         def all_ready() -> bool:
             # Where much else runs, Ray takes another one for lost as well; on the last one there is no room for all.
-            world.machines.complete(but=1)
+            world.machines.replace_missing(but=1)
             return world.sight.are_ready(replicas)
 
         world.wait("all shards are led", all_led)
-        world.wait_learning()
+        world.wait_for_training()
         world.wait("all replicas are ready", all_ready)
         seconds = world.clock.monotonic_s() - began_s
-        world.machines.complete()
+        world.machines.replace_missing()
         return seconds
 
     def _kill_process(self, name: str) -> None:

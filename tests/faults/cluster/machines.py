@@ -30,7 +30,7 @@ class Machines:
         alive = [node for node in self._cluster.global_state.node_table() if node["Alive"]]
         return max(0, MACHINES - len(alive))
 
-    def without_room(self) -> list[str]:
+    def unplaced_groups(self) -> list[str]:
         """The placement groups that Ray has not found room for, wholly or in part."""
         from ray.util.placement_group import placement_group_table
 
@@ -42,7 +42,7 @@ class Machines:
         """The Ray ids of those that may be lost, in the order they came."""
         return [found for node in self._nodes() if (found := self._id_of(node)) is not None]
 
-    def lose(self, node_id: str) -> None:
+    def kill_machine(self, node_id: str) -> None:
         """Kill its raylet and everything below that, with -9."""
         node = next(node for node in self._nodes() if self._id_of(node) == node_id)
         roots = [info.process.pid for infos in node.all_processes.values() for info in infos]
@@ -50,7 +50,7 @@ class Machines:
             kill(pid)
         self._cluster.remove_node(node, allow_graceful=False)
 
-    def complete(self, *, but: int = 0) -> None:
+    def replace_missing(self, *, but: int = 0) -> None:
         """Have new ones come for those that are missing, but for so many; returns once they are part of the cluster."""
         for _ in range(self.missing() - but):
             add_machine(self._cluster)

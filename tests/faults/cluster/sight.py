@@ -42,13 +42,15 @@ class Sight:
         """Who answers, by name: all of the job, or these."""
         handles = {name: self._handle(name) for name in names or self.names}
         requested = {
-            name: handle.__ray_call__.remote(_whereabouts)
+            name: handle.__ray_call__.remote(_pid_and_node)
             for name, handle in handles.items()
             if handle is not None
         }
-        return {name: Member(name, *found) for name, found in self._collected(requested).items()}
+        return {
+            name: Member(name, *found) for name, found in self._collect_responses(requested).items()
+        }
 
-    def everybody(self) -> dict[str, Member]:
+    def all_members(self) -> dict[str, Member]:
         """All of the job; nobody where one does not answer."""
         found = self.members()
         return found if len(found) == len(self.names) else {}
@@ -67,11 +69,11 @@ class Sight:
 
     def servers(self, shard: int) -> dict[str, ShardServerStatus]:
         """What the processes of a shard say of themselves."""
-        return self._hello(self.instances(shard))
+        return self._fetch_hellos(self.instances(shard))
 
     def replicas(self) -> dict[str, ReplicaHeartbeat]:
         """What the replicas say."""
-        return self._hello([f"replica-{number}" for number in range(REPLICAS)])
+        return self._fetch_hellos([f"replica-{number}" for number in range(REPLICAS)])
 
     def replica(self, name: str) -> ReplicaHeartbeat | None:
         """What one says."""
@@ -89,7 +91,7 @@ class Sight:
 
     def successor(self, shard: int, before: Collection[str]) -> ShardServerStatus | None:
         """What leads a shard and is none of these processes; waits for nobody else."""
-        for _, server in self._answers(self._greetings(self.instances(shard))):
+        for _, server in self._answers(self._request_hellos(self.instances(shard))):
             if server.role == "leading" and server.process not in before:
                 found: ShardServerStatus = server
                 return found
@@ -105,8 +107,8 @@ class Sight:
         handle = self._handle("coordinator")
         if handle is None:
             return {}
-        requested = {"coordinator": handle.__ray_call__.remote(_owned)}
-        owned: dict[str, int] = self._collected(requested).get("coordinator") or {}
+        requested = {"coordinator": handle.__ray_call__.remote(_partition_owners)}
+        owned: dict[str, int] = self._collect_responses(requested).get("coordinator") or {}
         return owned
 
     def are_ready(self, before: Mapping[str, ReplicaHeartbeat | None]) -> bool:
@@ -117,16 +119,16 @@ class Sight:
             for name, replica in now.items()
         )
 
-    def _hello(self, names: Sequence[str]) -> dict[str, Any]:
-        return self._collected(self._greetings(names))
+    def _fetch_hellos(self, names: Sequence[str]) -> dict[str, Any]:
+        return self._collect_responses(self._request_hellos(names))
 
-    def _greetings(self, names: Sequence[str]) -> dict[str, Any]:
+    def _request_hellos(self, names: Sequence[str]) -> dict[str, Any]:
         handles = {name: self._handle(name) for name in names}
         return {
             name: handle.hello.remote() for name, handle in handles.items() if handle is not None
         }
 
-    def _collected(self, requested: Mapping[str, Any]) -> dict[str, Any]:
+    def _collect_responses(self, requested: Mapping[str, Any]) -> dict[str, Any]:
         return dict(self._answers(requested))
 
     def _answers(self, requested: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -158,12 +160,12 @@ def _generation(server: ShardServerStatus) -> int:
     return 0 if server.cursor is None else server.cursor.generation
 
 
-def _whereabouts(_: Any) -> tuple[int, str]:
+def _pid_and_node(_: Any) -> tuple[int, str]:
     import ray
 
     return os.getpid(), ray.get_runtime_context().get_node_id()
 
 
-def _owned(coordinator: Any) -> dict[str, int]:
+def _partition_owners(coordinator: Any) -> dict[str, int]:
     running = coordinator._running
     return {} if running is None else running.coordinator.job.ownership.owned()

@@ -17,11 +17,11 @@ import pytest
 
 from tests.cluster.fleet.counting import Occurrences, counts, newest, write_job
 from tests.conditions import until
-from tests.faults.closed_loop import joined, records, wait_ready
+from tests.faults.closed_loop import expected_labels, records, wait_ready
 from tests.faults.cluster.machines import hang, kill, pid_of, wake
 from tests.ports import free_port
 from tests.seeds import seed_of
-from trilith.cluster.fleet.ray.launch import running
+from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job.opening.runtime import ProcessCounts
@@ -102,12 +102,12 @@ def test_hangs_do_not_change_closed_loop_training(
     job = JobText.read(file, spread=ProcessCounts(), serve=True)
     said: list[str] = []
     seconds: list[float] = []
-    with running(
+    with launch_job(
         job, cluster.address, wanted=ResumeSpec(), notify=said.append, step=said.append
     ) as run:
         is_over = threading.Event()
         follower = threading.Thread(
-            target=run.follow, args=(is_over, lambda _: None), kwargs={"hold": True}
+            target=run.monitor, args=(is_over, lambda _: None), kwargs={"hold": True}
         )
         follower.start()
         wait_ready(serve)
@@ -134,7 +134,7 @@ def test_hangs_do_not_change_closed_loop_training(
     print("\n".join(said))
     record_property("seconds events that hangs", seconds)
     assert visitors.errors == []
-    wanted = joined(file)
+    wanted = expected_labels(file)
     examples = records(file, "examples")
     found = Counter((example["request_id"], example["item"]) for example in examples)
     assert found == Counter(list(wanted))

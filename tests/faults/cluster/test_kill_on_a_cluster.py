@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.cluster.fleet.counting import Occurrences, counted, counts, newest
+from tests.cluster.fleet.counting import Occurrences, counts, item_statistics, newest
 from tests.faults.cluster.kills import BESIDE, HUNG, KINDS, Blow, Killer
 from tests.faults.cluster.world import World
 from tests.seeds import seed_of
@@ -41,7 +41,7 @@ def hangs(rng: np.random.Generator) -> list[Blow]:
     return [*alone, *beside, *(Blow(kind, "wakes") for kind in HUNG * WAKES)]
 
 
-def share(rng: np.random.Generator) -> list[Blow]:
+def sample_faults(rng: np.random.Generator) -> list[Blow]:
     """A few, so that each kind of process ends or hangs once."""
     del rng
     return [Blow("seats", beside="coordinator"), Blow("node"), Blow("worker", "hangs", "replica")]
@@ -52,7 +52,7 @@ def share(rng: np.random.Generator) -> list[Blow]:
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize(
     ("blows", "standbys"),
-    [(lambda _: kills(0), 0), (lambda _: kills(1), 1), (hangs, 1)] if ALL else [(share, 1)],
+    [(lambda _: kills(0), 0), (lambda _: kills(1), 1), (hangs, 1)] if ALL else [(sample_faults, 1)],
     ids=["kills-0", "kills-1", "hangs"] if ALL else ["share"],
 )
 def test_kills_lose_no_data_and_fail_no_requests(
@@ -71,8 +71,8 @@ def test_kills_lose_no_data_and_fail_no_requests(
         killer = Killer(world, rng)
         try:
             for blow in order:
-                killer.strike(blow)
-            world.wait("all is well at the end", world.is_well)
+                killer.inject_fault(blow)
+            world.wait("all is well at the end", world.is_healthy)
         finally:
             print("\n".join([*world.said, *world.load.errors[:20]]))
             for name, seconds in killer.recovered_s.items():
@@ -86,7 +86,7 @@ def test_kills_lose_no_data_and_fail_no_requests(
     plan = world.job.plan()
     stream = Occurrences(plan)
     assert counts(tmp_path, plan, manifest) == stream.up_to(dict(positions))
-    assert counted(tmp_path, plan, manifest) == stream.of_items(dict(positions))
+    assert item_statistics(tmp_path, plan, manifest) == stream.of_items(dict(positions))
     record_property("blows", len(order))
     record_property("predictions", world.load.responded)
     if ALL:

@@ -21,7 +21,7 @@ import pytest
 from tests.certificates import Authority
 from tests.cluster.fleet.counting import Occurrences, counts, newest, write_job
 from tests.conditions import until
-from tests.deploy.containers import own_network, set_connected
+from tests.deploy.containers import isolated_network, set_connected
 from tests.faults.closed_loop import records
 from tests.faults.cluster.hosts import Host, why_unavailable
 from tests.faults.cluster.visitors import ITEMS
@@ -167,7 +167,7 @@ def trained(manifest: Manifest) -> int:
 def site(tmp_path: Path) -> Iterator[Site]:
     if why := why_unavailable("redis-server"):
         pytest.skip(why)
-    with own_network(), ExitStack() as stack:
+    with isolated_network(), ExitStack() as stack:
         site = Site(tmp_path, stack)
         stack.callback(site.print_logs)
         site.start()

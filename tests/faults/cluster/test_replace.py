@@ -28,10 +28,10 @@ from tests.faults.test_rolling_deploy import CONTEXT, SHOWN, Callers
 from tests.ports import free_port
 from tests.web import DEADLINE_S, Web
 from trilith.cluster.admin.client import AdminClient, from_admin
-from trilith.cluster.fleet.ray.connect import connected
-from trilith.cluster.fleet.ray.internals import begun_actors
+from trilith.cluster.fleet.ray.connect import connect_to_cluster
+from trilith.cluster.fleet.ray.internals import live_actors
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.serving.client import PredictClient
 
 __all__ = ["start"]
@@ -56,12 +56,12 @@ class Finders(Callers):
             self._threads = [threading.Thread(target=self._run, args=(self._by_new_connections,))]
         self._threads.append(threading.Thread(target=self._run, args=(self._by_admin,)))
 
-    def wait_answered(self) -> None:
+    def wait_for_responses(self) -> None:
         before = len(self.responded)
         until(lambda: len(self.responded) > before + 50 or self.failures, "calls are answered")
         assert self.failures == []
 
-    def wait_learning(self) -> None:
+    def wait_for_training(self) -> None:
         before = len(self.learned_s)
         until(lambda: len(self.learned_s) > before + 2 or self.failures, "it learns")
         assert self.failures == []
@@ -79,7 +79,7 @@ class Finders(Callers):
         def visit(request_id: str) -> int:
             with ExitStack() as stack:
                 requested = {"context": CONTEXT, "candidates": SHOWN, "request_id": request_id}
-                return self._poster(stack)("/v1/predict", requested)["newest_event_ts_us"]
+                return self._make_post(stack)("/v1/predict", requested)["newest_event_ts_us"]
 
         return visit
 
@@ -101,30 +101,30 @@ def ports() -> dict[str, str]:
 def serve(cluster, start, tmp_path, monkeypatch):
     """Starts `trilith serve` on the job file as it is now. The test is connected, and nothing is left after it."""
     from trilith.base.clock import SystemClock
-    from trilith.cluster.fleet.ray.ending import end_all
+    from trilith.cluster.fleet.ray.ending import kill_job_actors
 
     monkeypatch.setattr(processes, "_DEADLINE_S", 900.0)
     monkeypatch.setattr(test_rolling_deploy, "REQUESTS_PER_S", 25)  # of each of four callers
     # Feedback is held for as long as a busy machine takes to start the events service.
     monkeypatch.setattr(Web, "send", partialmethod(Web.send, Timeout_Ms=f"{DEADLINE_S * 1e3:.0f}"))
-    with connected(cluster.address):
+    with connect_to_cluster(cluster.address):
         yield lambda *more: start(
             "serve", tmp_path / "job.yaml", "--cluster", cluster.address, "--plain", *more
         )
-        end_all("counts", SystemClock())
+        kill_job_actors("counts", SystemClock())
 
 
 def replicas() -> dict[str, str]:
     """The machine of each, by the name of its actor."""
-    found = begun_actors().items()
+    found = live_actors().items()
     return {name: process.node_id for name, process in found if ".replica-" in name}
 
 
 def assert_nothing_is_left() -> None:
-    from trilith.cluster.fleet.ray.actors import names_of
-    from trilith.cluster.fleet.ray.placement import groups_held
+    from trilith.cluster.fleet.ray.actors import actor_names
+    from trilith.cluster.fleet.ray.placement import job_groups
 
-    assert (names_of("counts"), groups_held("counts")) == ([], [])
+    assert (actor_names("counts"), job_groups("counts")) == ([], [])
 
 
 def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, serve, ports) -> None:
@@ -155,7 +155,7 @@ def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, serve, ports)
     machines = replicas()
     assert sorted(machines) == ["counts.replica-0", "counts.replica-1"]
     with Finders(ports) as callers:
-        callers.wait_learning()
+        callers.wait_for_training()
         began_s, before = time.monotonic(), len(callers.responded)
         for run, wanted in enumerate((2, 3, 1), 1):
             os.kill(old.pid, signal.SIGHUP)
@@ -166,7 +166,7 @@ def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, serve, ports)
             new.wait_for(TAKEN_OVER)
             code, _, said = old.end()
             assert (code, "another command" in said, "Traceback" in said) == (0, True, False), said
-            callers.wait_learning()
+            callers.wait_for_training()
             until(lambda: len(replicas()) == wanted, "the old replicas are gone")  # noqa: B023
             for number in range(min(wanted, 2)):
                 assert (
@@ -186,7 +186,7 @@ def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, serve, ports)
         assert (
             Counter(record["request_id"] for record in records_of(events / stream)) == expected
         ), stream
-    weights = counts(tmp_path, resolve(load_job(job)), newest(tmp_path))
+    weights = counts(tmp_path, resolve_plan(load_job(job)), newest(tmp_path))
     assert [times for fid, times in weights.items() if fid >> 48 == ITEM_SLOT] == [len(once)]
     still_s = sorted(b - a for a, b in pairwise(callers.learned_s) if a >= began_s)[-3:]
     labelled = sum(record["click"] for record in records_of(events / "examples"))
@@ -220,19 +220,19 @@ def test_a_full_closed_loop_in_parts_scales_and_reshards(tmp_path, serve, ports)
     driver.wait_for(f"serving HTTP at http://{ports['http']}")
     until(lambda: Web(f"http://{ports['http']}").status("/readyz") == 200)
     with Finders(ports) as callers, AdminClient(ports["admin"]) as admin:
-        callers.wait_learning()
+        callers.wait_for_training()
         driver.wait_for("no longer grow")
         for count in (2, 1):
             admin.scale(workers=count, replicas=count)
-            callers.wait_learning()
+            callers.wait_for_training()
             until(lambda: len(replicas()) == 2 * count, "each part has its replicas")  # noqa: B023
         admin.reshard(3, dry_run=False)
-        callers.wait_learning()
+        callers.wait_for_training()
     assert callers.failures == []
     served = len(callers.responded)
     until(lambda: sum(newest(tmp_path).positions.values()) >= served, "all is learned")
     assert driver.end(signal.SIGTERM)[0] == 0
-    weights = counts(tmp_path, resolve(load_job(job)), newest(tmp_path))
+    weights = counts(tmp_path, resolve_plan(load_job(job)), newest(tmp_path))
     assert [times for fid, times in weights.items() if fid >> 48 == ITEM_SLOT] == [served]
 
 
@@ -249,7 +249,7 @@ def write(tmp_path, ports):
     return lambda **sections: write_job(tmp_path, rest_s=0.05, **own | sections)
 
 
-def begun(driver, ports):
+def wait_until_started(driver, ports):
     driver.wait_for(r"serving counts on \S+, ")
     until(lambda: len(from_admin(ports["admin"])()) == 2, "both replicas are ready")
     return driver
@@ -272,11 +272,11 @@ def test_invalid_replacement_is_rejected_before_anything_is_stopped(serve, write
         found, _, said = serve(*options).end()
         assert (found, why in said) == (code, True), said
         assert "--replace" not in options or "no process of counts was stopped" in said
-        assert {name: begun_actors().get(name) for name in actors} == actors
+        assert {name: live_actors().get(name) for name in actors} == actors
 
     write()
-    old = begun(serve(), ports)
-    actors = dict(begun_actors())
+    old = wait_until_started(serve(), ports)
+    actors = dict(live_actors())
     write(train={"batch_size": 32})
     rejected(1, "replace it with zero downtime (trilith serve --replace)")
     write(source={"format": "csv", "path": "nowhere.csv"}, label={"column": "click"})
@@ -303,30 +303,30 @@ def test_old_replicas_keep_serving_through_failed_runs_and_killed_drivers(
     from trilith.cluster.fleet.ray.replacing import is_being_replaced
 
     write()
-    first = begun(serve(), ports)
+    first = wait_until_started(serve(), ports)
     with Finders(ports, gives_feedback=False) as callers:
-        callers.wait_learning()
+        callers.wait_for_training()
         # It wakes up to a job that is not its own any more.
         os.kill(first.pid, signal.SIGSTOP)
         fail_to_replace(serve, write)
         os.kill(first.pid, signal.SIGCONT)
         code, _, said = first.end()
         assert (code, "another command replaced it" in said) == (0, True), said
-        callers.wait_answered()
+        callers.wait_for_responses()
         for moment in ("reserving resources", "starting processes"):
             driver = serve("--replace")
             driver.wait_for(moment)
             if moment == "starting processes":
                 # Ray starts it again, and it would follow whoever answers it.
-                kill(begun_actors()["counts.replica-1"].pid)
+                kill(live_actors()["counts.replica-1"].pid)
             driver.end(signal.SIGKILL)
             until(lambda: not is_being_replaced("counts"), "Ray knows that the driver is gone")
-            callers.wait_answered()
+            callers.wait_for_responses()
         until(
             lambda: {replica.run for replica in find_replicas("counts")} == {1},
             "they have taken over",
         )
-        callers.wait_learning()
+        callers.wait_for_training()
         with AdminClient(ports["admin"]) as admin:
             assert [replica.ready for replica in admin.status().replicas] == [True, True]
     assert callers.failures == []
@@ -338,11 +338,11 @@ def test_old_replicas_keep_serving_through_failed_runs_and_killed_drivers(
 
 def test_start_and_stop_clean_up_after_a_failed_run(cluster, start, serve, write, ports) -> None:
     write()
-    begun(serve(), ports)
+    wait_until_started(serve(), ports)
     fail_to_replace(serve, write)
     again = serve()
     again.wait_for("stopping 2 old replica")
-    begun(again, ports)
+    wait_until_started(again, ports)
     assert sorted(replicas()) == ["counts.replica-0", "counts.replica-1"]
     fail_to_replace(serve, write)
     code, _, said = start("stop", "counts", "--cluster", cluster.address).end()

@@ -50,14 +50,14 @@ def test_cluster_keeps_running_during_store_faults(
         try:
             for mood in TROUBLES * TIMES:
                 print(mood)
-                store.be(mood)
+                store.set_mode(mood)
                 responded = world.load.responded
-                world.wait_learning()
+                world.wait_for_training()
                 world.wait("serving goes on", partial(_has_responded, world, responded))
                 # A leader that has a standby is replaced meanwhile; both of them, once the store is well.
-                end = threading.Timer(LONGEST_S ** rng.uniform(), store.be, ("well",))
+                end = threading.Timer(LONGEST_S ** rng.uniform(), store.set_mode, ("well",))
                 end.start()
-                killer.strike(Blow("shard" if rng.random() < 0.5 else "seats"))
+                killer.inject_fault(Blow("shard" if rng.random() < 0.5 else "seats"))
                 end.join()
         finally:
             print("\n".join([*world.said, *world.load.errors[:20]]))

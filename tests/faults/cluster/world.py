@@ -14,7 +14,7 @@ from tests.ports import free_port
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient, from_admin
 from trilith.cluster.admin.errors import AdminError
-from trilith.cluster.fleet.ray.launch import running
+from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
@@ -61,16 +61,16 @@ class World:
         self.sight = Sight(standbys)
         self.machines = Machines(cluster)
         self.said: list[str] = []
-        # What is_well() last found.
+        # What is_healthy() last found.
         self.ailment: str | None = None
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             # One that was lost here must not be missing for whoever comes next, nor the other way round.
-            self.machines.complete()
-            stack.callback(self.machines.complete)
+            self.machines.replace_missing()
+            stack.callback(self.machines.replace_missing)
             self._run = stack.enter_context(
-                running(
+                launch_job(
                     self.job,
                     self._cluster.address,
                     wanted=ResumeSpec(),
@@ -79,11 +79,11 @@ class World:
                 )
             )
             self._driver.start()
-            stack.callback(self._leave)
+            stack.callback(self._stop_driver)
             self._admin = stack.enter_context(
                 AdminClient(self._admin_address, timeout_s=_CALL_TIMEOUT_S)
             )
-            self.wait("all are well for the first time", self.is_well, _FIRST_S)
+            self.wait("all are well for the first time", self.is_healthy, _FIRST_S)
             self.load = stack.enter_context(Load(from_admin(self._admin_address)))
             self._resources = stack.pop_all()
         return self
@@ -94,7 +94,7 @@ class World:
     def finish(self) -> None:
         """End load and job in order."""
         self.load.stop()
-        self._leave()  # who follows a job while it ends takes it for ended by somebody else, and ends no process
+        self._stop_driver()  # who follows a job while it ends takes it for ended by somebody else, and ends no process
         outcome = self._run.finish()
         assert outcome.unsaved is None, outcome.unsaved
 
@@ -105,12 +105,12 @@ class World:
         except AdminError:
             return None
 
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether nothing is left to recover: everybody is there, does its duty, and has spare parts."""
-        self.ailment = self._ailment()
+        self.ailment = self._health_problem()
         return self.ailment is None
 
-    def _ailment(self) -> str | None:
+    def _health_problem(self) -> str | None:
         missing = self.machines.missing()
         if missing > 0:
             return f"{missing} machine(s) missing"
@@ -147,7 +147,7 @@ class World:
                 raise TimeoutError(
                     f"{what}: not within {timeout_s:g} s ({self.ailment or 'all else is well'}); "
                     f"{self.machines.missing()} machine(s) missing, without room: "
-                    f"{self.machines.without_room()}; said last:\n  {reported}"
+                    f"{self.machines.unplaced_groups()}; said last:\n  {reported}"
                 )
             self._pause.wait(_POLL_S)
         return self.clock.monotonic_s() - began_s
@@ -163,7 +163,7 @@ class World:
         self.wait("somebody who is there answers", is_there)
         return found[0]
 
-    def wait_learning(self, partitions: Sequence[str] | None = None) -> float:
+    def wait_for_training(self, partitions: Sequence[str] | None = None) -> float:
         """Until all shards have learned more of all these partitions than can have been on its way."""
         before: list[Positions] = []
 
@@ -182,14 +182,14 @@ class World:
         """Let the world go on for a while."""
         self._pause.wait(seconds)
 
-    def _leave(self) -> None:
+    def _stop_driver(self) -> None:
         self._has_left.set()
         self._driver.join(TIMEOUT_S)
 
     def _drive(self) -> None:
         """As `trilith train` does."""
         try:
-            poll = self._run.follow(self._has_left, lambda _: None, hold=True)
+            poll = self._run.monitor(self._has_left, lambda _: None, hold=True)
             self._driver_error = None if poll is None else poll.failure
         except BaseException as error:  # noqa: BLE001  # raised by whoever waits
             self._driver_error = error

@@ -35,12 +35,12 @@ def batch_of(column: Any) -> pa.RecordBatch:
     return pa.RecordBatch.from_arrays([column], names=["a"])
 
 
-def runs(rows: int, value: Any) -> Any:
+def run_end_array(rows: int, value: Any) -> Any:
     ends = pa.array([rows], pa.int32())
     return pa.RunEndEncodedArray.from_arrays(ends, pa.array([value]))
 
 
-def same_view(rows: int) -> Any:
+def repeated_view_array(rows: int) -> Any:
     """A column of views that all mean one text."""
     single: Any = pa.array([LONG], pa.string_view())
     views: Any = np.tile(np.frombuffer(single.buffers()[1], np.uint8), rows)
@@ -55,9 +55,9 @@ def same_view(rows: int) -> Any:
         (np.zeros(40_000_000), "zstd", "the data expands to over 268,435,456 bytes"),
         (np.zeros(40_000_000), "lz4", "the data expands to over 268,435,456 bytes"),
         (pa.nulls(BILLION), None, "1,000,000,000 records"),
-        (runs(BILLION, 1.0), None, "1,000,000,000 records"),
-        (runs(10_000, LONG), None, "field 'a' expand to 10,000,000,000 bytes"),
-        (same_view(10_000), None, "field 'a' expand to 10,000,000,000 bytes"),
+        (run_end_array(BILLION, 1.0), None, "1,000,000,000 records"),
+        (run_end_array(10_000, LONG), None, "field 'a' expand to 10,000,000,000 bytes"),
+        (repeated_view_array(10_000), None, "field 'a' expand to 10,000,000,000 bytes"),
         (
             pa.DictionaryArray.from_arrays(np.zeros(10_000, np.int32), [LONG]),
             None,

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from tests.ingest.log.logs import numbered, read
-from tests.ports import free_port, rejecting
+from tests.ports import free_port, refusing_address
 from trilith.ingest.errors import AppendError, RecordsError, SinkError, StreamNameError
 from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.events_service.sender import SenderSettings
@@ -120,7 +120,7 @@ def test_oversized_request_is_not_retried_forever(tmp_path: Path) -> None:
 
 def test_append_blocks_if_too_many_records_are_pending(tmp_path: Path) -> None:
     settings = SenderSettings(max_waiting=10, timeout_s=0.2)
-    client = EventsClient(rejecting(), settings=settings)
+    client = EventsClient(refusing_address(), settings=settings)
     for n in range(10):
         client.append("clicks", {"n": n})
     with pytest.raises(AppendError, match=r"queue stayed full|service is unreachable"):
@@ -140,19 +140,19 @@ def test_append_blocks_if_too_many_records_are_pending(tmp_path: Path) -> None:
     ],
 )
 def test_unsupported_value_is_rejected_immediately(record: Any, message: str) -> None:
-    with EventsClient(rejecting()) as client, pytest.raises(RecordsError, match=message):
+    with EventsClient(refusing_address()) as client, pytest.raises(RecordsError, match=message):
         client.append("clicks", record)
 
 
 def test_client_can_check_service_availability(tmp_path: Path) -> None:
     with EventsServer(tmp_path) as server, EventsClient(server.address) as client:
         assert client.answers(60.0)
-    with EventsClient(rejecting()) as client:
+    with EventsClient(refusing_address()) as client:
         assert not client.answers(0.01)
 
 
 def test_invalid_stream_name_and_closed_client_are_errors() -> None:
-    client = EventsClient(rejecting())
+    client = EventsClient(refusing_address())
     with pytest.raises(StreamNameError):
         client.append("../x", {"n": 1})
     client.close()

@@ -51,7 +51,7 @@ def test_sender_pause_does_not_drop_records() -> None:
     sender = Sender("clicks", send, SenderSettings(timeout_s=60.0), clock, lambda: "one")
     sender.put([{"n": 1}])
     sender.flush(1e9)
-    sender.end()
+    sender.close()
     assert attempts == 2
 
 
@@ -70,7 +70,7 @@ def test_two_minute_service_hang_loses_no_records(
     sender = Sender("clicks", send, SenderSettings(), clock, lambda: "one")
     sender.put([{"n": 1}])
     sender.flush(1e9)
-    sender.end()
+    sender.close()
 
 
 @pytest.mark.parametrize("limit", [None, "max_batch", "max_waiting"])
@@ -92,7 +92,7 @@ def test_records_after_the_first_are_buffered_until_a_flush_or_limit(monkeypatch
     if limit is None:
         sender.flush(30.0)
     assert sent.get(timeout=30) == [1, 2, 3]
-    sender.end()
+    sender.close()
 
 
 class Rejection(NoAnswer):
@@ -127,7 +127,7 @@ class Service:
         try:
             self._sender.flush(30.0)
         finally:
-            self._sender.end()
+            self._sender.close()
 
 
 def test_pending_batches_with_the_same_columns_share_one_request() -> None:

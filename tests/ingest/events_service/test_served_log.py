@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from tests.certificates import make_certificate
-from tests.ingest.log.chunks import numbers, until_quiet
+from tests.ingest.log.chunks import numbers, read_until_idle
 from tests.ingest.log.logs import numbered
 from tests.ports import free_port
 from trilith.base.rpc.tls import Tls
@@ -46,7 +46,9 @@ def server(tmp_path: Path) -> Iterator[EventsServer]:
         yield server
 
 
-def served(server: EventsServer, stream: str = "clicks", **settings: Any) -> ServedLogSource:
+def open_served_log(
+    server: EventsServer, stream: str = "clicks", **settings: Any
+) -> ServedLogSource:
     return ServedLogSource(EventsAddress(server.address), stream, **settings)
 
 
@@ -56,7 +58,7 @@ def take(chunks: Iterator[EventChunk], count: int) -> list[int]:
     until_s = time.monotonic() + DEADLINE_S
     while len(found) < count:
         assert time.monotonic() < until_s, found
-        found += until_quiet(chunks)
+        found += read_until_idle(chunks)
     return found
 
 
@@ -67,11 +69,14 @@ def test_served_partitions_offsets_and_records_match_the_folder(
     log = server.streams.stream("clicks")
     for n in range(400):
         log.append(numbered(n))
-    here, there = LogSource(tmp_path / "clicks", follow=False), served(server, follow=False)
+    here, there = (
+        LogSource(tmp_path / "clicks", follow=False),
+        open_served_log(server, follow=False),
+    )
     assert list(there.partitions()) == list(here.partitions())
     [partition] = there.partitions()
     assert "+" in partition
-    assert there.records(partition) == here.records(partition)
+    assert there.count_records(partition) == here.count_records(partition)
     assert there.known_columns() == here.known_columns()
     for begin in (0, 7):
         expected = numbers(here.read(partition, begin), begin)
@@ -81,16 +86,16 @@ def test_served_partitions_offsets_and_records_match_the_folder(
 
 def test_columns_are_projected_by_the_service(server: EventsServer) -> None:
     server.streams.stream("clicks").append(numbered(0, 3))
-    source = served(server, columns=["text", "absent"], follow=False)
+    source = open_served_log(server, columns=["text", "absent"], follow=False)
     [chunk] = source.read(source.partitions()[0], 1)
     assert chunk.columns.to_pydict() == {"text": ["record 1", "record 2"], "absent": [None, None]}
 
 
 def test_live_source_continues_as_records_arrive(server: EventsServer) -> None:
-    source = served(server)
+    source = open_served_log(server)
     [partition] = source.partitions()
     chunks = source.read(partition, 0)
-    assert until_quiet(chunks) == []
+    assert read_until_idle(chunks) == []
     appending = threading.Timer(0.05, server.streams.stream("clicks").append, [numbered(0, 3)])
     appending.start()
     source.wait(DEADLINE_S)
@@ -106,25 +111,25 @@ def test_reader_survives_a_service_restart(tmp_path: Path) -> None:
         with EventsServer(tmp_path, address) as server:
             server.streams.stream("clicks").append(numbered(life * 10, 10))
             if source is None or chunks is None:
-                source = served(server)
+                source = open_served_log(server)
                 chunks = source.read(source.partitions()[0], 0)
             assert take(chunks, 10) == list(range(life * 10, life * 10 + 10))
-        assert until_quiet(chunks) == []
+        assert read_until_idle(chunks) == []
         assert len(source.partitions()) == 1
 
 
 def test_deleted_records_end_the_source_or_are_skipped(server: EventsServer) -> None:
     log = server.streams.stream("clicks")
     log.append(numbered(0, 100))
-    [old] = served(server).partitions()
+    [old] = open_served_log(server).partitions()
     for n in range(100, 400):
         log.append(numbered(n))
-    source = served(server, follow=False)
-    source.recognise([old])
+    source = open_served_log(server, follow=False)
+    source.match_partitions([old])
     assert source.partitions() == [old]
     with pytest.raises(SourceError, match=r"at record 50: .* were deleted; .*on_lost: skip"):
         list(source.read(old, 50))
-    skipping = served(server, columns=["n"], follow=False, skip_lost=True)
+    skipping = open_served_log(server, columns=["n"], follow=False, skip_lost=True)
     found = list(skipping.read(old, 50))
     lost = sum(chunk.skipped for chunk in found)
     assert lost > 50
@@ -134,9 +139,9 @@ def test_deleted_records_end_the_source_or_are_skipped(server: EventsServer) -> 
 def test_records_that_a_job_still_needs_are_retained(server: EventsServer, tmp_path: Path) -> None:
     log = server.streams.stream("clicks")
     log.append(numbered(0, 100))
-    source = served(server)
+    source = open_served_log(server)
     [partition] = source.partitions()
-    source.keep("job", {partition: 40})
+    source.retain_from("job", {partition: 40})
     assert committed_offsets(tmp_path / "clicks") == {"job": 40}
 
 
@@ -148,7 +153,7 @@ def test_missing_service_and_missing_token_give_clear_errors(tmp_path: Path) -> 
         EventsServer(tmp_path, tokens=[TokenSource(TOKEN)]) as server,
         pytest.raises(SourceError, match="a token is required, but none was sent"),
     ):
-        served(server)
+        open_served_log(server)
 
 
 def test_a_stream_is_read_under_tls_with_a_token(tmp_path: Path) -> None:
@@ -169,7 +174,7 @@ def test_readers_are_limited_to_leave_capacity_for_appends(tmp_path: Path) -> No
     with EventsServer(tmp_path, limits=limits) as server:
         for n in range(20):
             server.streams.stream("clicks").append(numbered(n * 10_000, 10_000))
-        source = served(server)
+        source = open_served_log(server)
         [partition] = source.partitions()
         identity = partition.partition("@")[2]
         with grpc.insecure_channel(server.address) as channel:
@@ -202,7 +207,7 @@ def test_only_a_request_for_the_columns_scans_the_log(server: EventsServer, monk
     server.streams.stream("clicks").append(numbered(0, 3))
     scan = Mock(return_value=["n"])
     monkeypatch.setattr(LogSource, "known_columns", scan)
-    source = served(server)
-    assert [source.records(partition) for partition in source.partitions()] == [3]
+    source = open_served_log(server)
+    assert [source.count_records(partition) for partition in source.partitions()] == [3]
     assert scan.call_count == 0
     assert source.known_columns() == ["n"]

@@ -48,13 +48,13 @@ def server(tmp_path: Path) -> Iterator[EventsServer]:
 
 
 @contextmanager
-def calling(server: EventsServer) -> Iterator[Any]:
+def append_stub(server: EventsServer) -> Iterator[Any]:
     with grpc.insecure_channel(server.address) as channel:
         yield pb_grpc.EventsStub(channel).Append
 
 
 def send(server: EventsServer, **fields: Any) -> pb.AppendResponse:
-    with calling(server) as append:
+    with append_stub(server) as append:
         response: pb.AppendResponse = append(
             pb.AppendRequest(**{"stream": "clicks", **fields}), timeout=DEADLINE_S
         )
@@ -224,7 +224,7 @@ def test_overload_is_rejected_with_a_time_to_retry(
 
     monkeypatch.setattr(LogWriter, "append", slow)
     limits = EventsLimits(max_pending_bytes=100)
-    with EventsServer(tmp_path, limits=limits) as server, calling(server) as append:
+    with EventsServer(tmp_path, limits=limits) as server, append_stub(server) as append:
         request = pb.AppendRequest(
             stream="clicks", json_lines=b'{"n": 1, "text": "%s"}' % (b"x" * 90)
         )

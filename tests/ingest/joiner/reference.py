@@ -48,15 +48,20 @@ def expected(
     known = dict.fromkeys(actions)
     for shown in set(impressions):
         own = [a for a in known if (a.request_id, a.item) == (shown.request_id, shown.item)]
-        final = {label: _chosen(shown, own, label, spec.longest_us) for label in spec.labels}
+        final = {
+            label: _counting_action(shown, own, label, spec.longest_window_us)
+            for label in spec.labels
+        }
         if spec.policy == "fake_negatives":
             found[shown, _columns(dict.fromkeys(spec.labels), spec.labels), False] += 1
             for label, chosen in final.items():
                 if chosen is not None:
                     found[shown, _columns(final, [label]), True] += 1
             continue
-        assert spec.write_us is not None
-        first = {label: _chosen(shown, own, label, spec.write_us) for label in spec.labels}
+        assert spec.write_delay_us is not None
+        first = {
+            label: _counting_action(shown, own, label, spec.write_delay_us) for label in spec.labels
+        }
         found[shown, _columns(first, spec.labels), False] += 1
         changed = [label for label in spec.labels if first[label] != final[label]]
         if spec.policy == "two_windows" and changed:
@@ -64,7 +69,7 @@ def expected(
     return found
 
 
-def _chosen(
+def _counting_action(
     shown: Impression, actions: Sequence[Action], label: LabelSpec, within_us: int
 ) -> tuple[float, int] | None:
     """Value and delay of the action that counts."""

@@ -60,7 +60,7 @@ def test_map_starts_small_doubles_when_full_and_releases_pages_regularly(
     with closing(Database(tmp_path / "file", is_temporary=is_temporary)) as opened:
         environment = opened._environment = Mock(wraps=opened._environment)
         for _ in range(256):
-            with opened.reading():
+            with opened.read_transaction():
                 pass
         assert [call.args for call in environment.set_mapsize.call_args_list] == [
             (first_mib << 20,)
@@ -84,7 +84,7 @@ def test_map_starts_small_doubles_when_full_and_releases_pages_regularly(
 )
 def test_each_database_error_describes_the_failure(tmp_path, error, reading, writing):
     with closing(Database(tmp_path / "file")) as opened:
-        with pytest.raises(JoinStoreError, match=reading), opened.reading():
+        with pytest.raises(JoinStoreError, match=reading), opened.read_transaction():
             raise error
         with pytest.raises(JoinStoreError, match=writing):
             opened.write(Mock(side_effect=error))
@@ -115,6 +115,6 @@ def test_scan_checks_every_eighth_key_block_only_in_a_temporary_file(
     monkeypatch.setattr(pa, "py_buffer", locate := Mock(wraps=pa.py_buffer))
     with closing(Database(tmp_path / "file", is_temporary=is_temporary)) as opened:
         opened.write(lambda transaction: [transaction.put(key, b"") for key in keys])
-        with opened.reading() as transaction:
+        with opened.read_transaction() as transaction:
             assert database.keys_between(transaction, keys[0], keys[-1]) == keys
     assert locate.call_count == checks

@@ -16,7 +16,7 @@ from trilith.ingest.joiner.delayed import (
     OFFSET,
     OLDEST,
     WaitingRecords,
-    column_of,
+    delay_column,
 )
 
 
@@ -39,7 +39,7 @@ def test_records_are_released_in_the_order_of_their_labels(monkeypatch, tmp_path
             waiting.add(
                 pa.record_batch({"n": offsets}), known_us[rows], offsets, offsets, ties[rows]
             )
-            for batch in waiting.release(until_us, memory_bytes):
+            for batch in waiting.take_due(until_us, memory_bytes):
                 assert 0 < batch.num_rows <= 4
                 released += batch.to_pylist()
             assert len(released) == np.count_nonzero(known_us[:end] <= until_us)
@@ -54,8 +54,8 @@ def test_records_are_released_in_the_order_of_their_labels(monkeypatch, tmp_path
 
 
 def test_a_batch_without_rows_has_empty_columns():
-    assert column_of(pa.record_batch({"n": pa.array([], pa.int8())}), KNOWN).tolist() == []
-    assert column_of(pa.record_batch({KNOWN: [7]}), KNOWN).tolist() == [7]
+    assert delay_column(pa.record_batch({"n": pa.array([], pa.int8())}), KNOWN).tolist() == []
+    assert delay_column(pa.record_batch({KNOWN: [7]}), KNOWN).tolist() == [7]
 
 
 @pytest.mark.parametrize(("memory_bytes", "files"), [(63, 1), (64, 0), (65, 0)])
@@ -67,5 +67,5 @@ def test_records_move_to_disk_only_if_they_exceed_the_memory(
     with closing(WaitingRecords()) as waiting:
         for at in np.array([[1], [2]]):  # each record has four columns of 8 bytes
             waiting.add(pa.record_batch({"n": at}), at, at, at, at.astype(np.uint64))
-        assert list(waiting.release(0, memory_bytes)) == []
+        assert list(waiting.take_due(0, memory_bytes)) == []
         assert len(list(tmp_path.glob("*/*"))) == files

@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 
 from tests.ingest.joiner.test_parking import shrink
-from tests.ingest.joiner.test_reports import candidates, record, report, step, written
-from tests.more import more
+from tests.ingest.joiner.test_reports import candidates, output_rows, record, report, step
+from tests.more import extra_cases
 from trilith.ingest.joiner import reloading, segments, store
 from trilith.ingest.joiner.joiner import Joiner
-from trilith.ingest.joiner.process import restored, with_era
+from trilith.ingest.joiner.process import restore_joiner, with_label_settings
 from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL
 from trilith.ingest.joiner.spec import PLANNED, JoinSpec, LabelSpec
-from trilith.ingest.joiner.store import Changes, JoinState, JoinStore
+from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges
 
 LABELS = (LabelSpec("click", "click", 60), LabelSpec("buy", "buy", 200))
 SPECS = [
@@ -26,7 +26,7 @@ SPECS = [
     JoinSpec(LABELS, "two_windows", 30, remember_us=80),
     JoinSpec(LABELS, "fake_negatives", remember_us=80),
 ]
-SEEDS = [*range(8), *more((n,) for n in range(8, 400))]
+SEEDS = [*range(8), *extra_cases((n,) for n in range(8, 400))]
 
 
 class Durable:
@@ -40,18 +40,18 @@ class Durable:
         self.close()
         self.store = JoinStore(self.folder)
         state = self.store.state() or JoinState()
-        self.joiner = restored(spec, state, self.store, 0, 1)
+        self.joiner = restore_joiner(spec, state, self.store, 0, 1)
         self.first_open = self.joiner.segments.newest
-        self.eras = with_era(state, spec, self.first_open).eras
+        self.eras = with_label_settings(state, spec, self.first_open).eras
 
     def step(self, rows, watermark_us):
-        joiner, changes = self.joiner, Changes()
+        joiner, changes = self.joiner, PendingChanges()
         changes.add(joined := step(joiner, rows, watermark_us))
         eras = (*self.eras[:-1], replace(self.eras[-1], watermark_us=joiner.watermark_us))
         state = JoinState(watermark_us=joiner.watermark_us, counts=joiner.counts, eras=eras)
-        full, newest = [*joiner.segments.full(self.first_open)], joiner.segments.newest
+        full, newest = [*joiner.segments.full_segments(self.first_open)], joiner.segments.newest
         self.store.commit(
-            state, changes, None, newest=newest, full=full, oldest_us=joiner.oldest_us
+            state, changes, None, newest=newest, full=full, oldest_us=joiner.remembered_since_us
         )
         self.first_open = newest
         joiner.evict(0)
@@ -91,16 +91,18 @@ class Dictionary:
         is_used = all(action != "unused" for action, _ in self.actions[key])
         if key not in self.labeled and (spec.write_us is None or age_us >= spec.write_us):
             self.counts["examples" if is_used else "discarded"] += 1
-            self.labeled[key] = set() if spec.write_us is None else self.ones(key, spec.write_us)
+            self.labeled[key] = (
+                set() if spec.write_us is None else self.positive_labels(key, spec.write_us)
+            )
             found += ["example", *self.labeled[key]]
         if age_us >= spec.close_us:
             self.ended.add(key)
-        if spec.corrects and (spec.write_us is None or key in self.ended):
-            found += self.ones(key, spec.close_us) - self.labeled[key]
+        if spec.emits_corrections and (spec.write_us is None or key in self.ended):
+            found += self.positive_labels(key, spec.close_us) - self.labeled[key]
             self.labeled[key].update(found)
         return found if is_used else []
 
-    def ones(self, key, within_us):
+    def positive_labels(self, key, within_us):
         return {
             label.name
             for label in self.spec.labels
@@ -111,7 +113,7 @@ class Dictionary:
 
 
 def outcomes(joined):
-    rows = written(joined, "request_id", "item", "corrects", "click", "buy")
+    rows = output_rows(joined, "request_id", "item", "corrects", "click", "buy")
     return [
         (request, item, what)
         for request, item, corrects, click, buy in rows
@@ -164,7 +166,7 @@ def test_each_step_matches_a_dictionary_reference_model(tmp_path, rng, seed):
             assert Counter(found) == Counter(model.step(rows, joiner.watermark_us))
             for name in ("examples", "duplicates", "too_late", "discarded"):
                 assert getattr(joiner.counts, name) == model.counts[name], name
-            assert joiner.waiting == joiner.counts.waiting
+            assert joiner.waiting == joiner.counts.waiting_count
     assert joiner.waiting == 0
     assert model.counts["too_late"] > 0 < model.counts["duplicates"]
 
@@ -178,8 +180,8 @@ def test_new_settings_and_reused_keys_lose_and_duplicate_no_impression(tmp_path,
                 remember_us = int(rng.choice([10, 80, 500]))
                 durable.restart(replace(SPECS[rng.integers(4)], remember_us=remember_us))
             joined = durable.step(*(steps.pop(0) if steps else ([], AFTER_ALL)))
-            found += written(joined, "corrects", "request_id", "item", "event_ts_us")
-            assert durable.joiner.waiting == durable.joiner.counts.waiting
+            found += output_rows(joined, "corrects", "request_id", "item", "event_ts_us")
+            assert durable.joiner.waiting == durable.joiner.counts.waiting_count
     first = [row[1:] for row in found if not row[0]]
     assert len(first) == len({*first}) == durable.joiner.counts.examples
     assert durable.joiner.waiting == 0
@@ -199,9 +201,9 @@ def test_restarts_do_not_change_count_only_records_or_reported_examples(tmp_path
             rows, watermark_us = steps.pop(0) if steps else ([], AFTER_ALL)
             if rng.random() < 0.3:
                 durable.restart(spec)
-            found = written(durable.step(rows, watermark_us), *columns)
+            found = output_rows(durable.step(rows, watermark_us), *columns)
             expected = step(steady, rows, min(durable.joiner.watermark_us + 1, AFTER_ALL))
-            assert Counter(found) == Counter(written(expected, *columns))
+            assert Counter(found) == Counter(output_rows(expected, *columns))
             kinds.update(row[0] for row in found)
     assert kinds == {"not", "shown", "acted"}
     assert steady.counts.candidates > 0
@@ -297,4 +299,4 @@ def test_a_report_waits_for_as_long_as_its_candidates_are_accepted(monkeypatch):
     step(joiner, [report("a", [3])], minute_us)
     step(joiner, [], 90 * minute_us)
     step(joiner, candidates("b", 90 * minute_us) * 10)  # the table drops its finished entries
-    assert written(step(joiner, candidates("a"), AFTER_ALL), "request_id", "item") == [("a", 3)]
+    assert output_rows(step(joiner, candidates("a"), AFTER_ALL), "request_id", "item") == [("a", 3)]

@@ -17,7 +17,7 @@ from trilith.base.clock import ManualClock
 from trilith.ingest.joiner import segments, written_keys
 from trilith.ingest.joiner.process import JoinerProcess
 from trilith.ingest.joiner.records import JoinCounts
-from trilith.model.columns.packed import pack, packed_name
+from trilith.model.columns.packed import pack_column, packed_name
 
 pytestmark = pytest.mark.system
 
@@ -43,7 +43,7 @@ class LiveList(ListSource):
                 found = [served(time) for time in columns["event_ts_us"].to_pylist()]
                 for name in sorted({name for name, _ in found} - {None}):
                     values = [data if own == name else None for own, data in found]
-                    kind = pack(np.zeros((1, 2), np.float32)).type
+                    kind = pack_column(np.zeros((1, 2), np.float32)).type
                     columns = columns.append_column(name, pa.array(values, kind))
             yield replace(chunk, columns=columns)
 
@@ -69,7 +69,7 @@ def test_examples_and_served_values_survive_buffering_eviction_and_restarts(
         with JoinerProcess(live_plan(tmp_path, spec, sink), clock) as process:
             for _ in range(lifetime):
                 clock.advance_s(0.01)
-                if has_ended := not process.advance():
+                if has_ended := not process.process_next_chunk():
                     process.run(threading.Event())
                     break
         if has_ended:
@@ -89,10 +89,10 @@ def test_the_first_chunk_is_joined_at_once_and_later_ones_at_the_next_commit(tmp
     with JoinerProcess(plan, clock) as process:
         clock.advance_s(1.0)
         while (first := replace(process.counts)) == JoinCounts():
-            process.advance()
+            process.process_next_chunk()
         for _ in range(6):
-            process.advance()
+            process.process_next_chunk()
         assert process.counts == first
         clock.advance_s(0.1)
-        process.advance()
+        process.process_next_chunk()
         assert process.counts != first

@@ -68,7 +68,7 @@ def until(done: Callable[[], bool], step: Callable[[], object]) -> None:
         assert time.monotonic() < deadline_s
 
 
-def shown(*times_s: int) -> list[Impression]:
+def impressions_at(*times_s: int) -> list[Impression]:
     return [Impression(f"r{at}", 0, at * S) for at in times_s]
 
 
@@ -90,13 +90,13 @@ def test_few_future_times_do_not_move_the_watermark_but_a_gap_does(
     error_s: int, wrong: list[int]
 ) -> None:
     times = [at + error_s * (at in wrong) for at in range(100)]
-    source = LiveSource({"a": shown(*times)})
+    source = LiveSource({"a": impressions_at(*times)})
     join_inputs = inputs(ManualClock(10**9 * S), source)
     try:
-        until(lambda: join_inputs.positions["0"]["a"] == 100, lambda: taken(join_inputs))
+        until(lambda: join_inputs.positions["0"]["a"] == 100, lambda: try_take(join_inputs))
         assert join_inputs.watermark_us() == (max(set(range(100)) - set(wrong)) - 1) * S
-        source.contents["a"] += shown(*range(10**7, 10**7 + 5))
-        until(lambda: join_inputs.positions["0"]["a"] == 105, lambda: taken(join_inputs))
+        source.contents["a"] += impressions_at(*range(10**7, 10**7 + 5))
+        until(lambda: join_inputs.positions["0"]["a"] == 105, lambda: try_take(join_inputs))
         assert join_inputs.watermark_us() == (10**7 + 3) * S
     finally:
         join_inputs.close()
@@ -104,20 +104,20 @@ def test_few_future_times_do_not_move_the_watermark_but_a_gap_does(
 
 def test_watermark_follows_the_slowest_stream_until_it_is_idle() -> None:
     clock = ManualClock(1_000 * S)
-    first, second = LiveSource({"a": shown(1, 50)}), LiveSource({"b": shown(20)})
+    first, second = LiveSource({"a": impressions_at(1, 50)}), LiveSource({"b": impressions_at(20)})
     both = inputs(clock, first, second)
     try:
         for _ in range(2):
-            until(lambda: taken(both), lambda: None)
+            until(lambda: try_take(both), lambda: None)
         assert both.watermark_us() == 19 * S
-        pass_in_silence(clock, both, 9.0)
+        advance_idle_time(clock, both, 9.0)
         assert both.watermark_us() == 19 * S
-        second.contents["b"] += shown(30)
-        until(lambda: taken(both), lambda: None)
+        second.contents["b"] += impressions_at(30)
+        until(lambda: try_take(both), lambda: None)
         assert both.watermark_us() == 29 * S
-        pass_in_silence(clock, both, 1.0)
+        advance_idle_time(clock, both, 1.0)
         assert both.watermark_us() == 29 * S
-        pass_in_silence(clock, both, 9.0)
+        advance_idle_time(clock, both, 9.0)
         # Both are idle by now: event time goes on with the clock, from the newest event.
         assert both.watermark_us() == (50 + 10 - 1) * S
     finally:
@@ -125,11 +125,11 @@ def test_watermark_follows_the_slowest_stream_until_it_is_idle() -> None:
         both.close()
 
 
-def taken(found: JoinInputs) -> bool:
+def try_take(found: JoinInputs) -> bool:
     return found.take(0.05) is not None
 
 
-def pass_in_silence(clock: ManualClock, found: JoinInputs, seconds: float) -> None:
+def advance_idle_time(clock: ManualClock, found: JoinInputs, seconds: float) -> None:
     """Let time pass while all partitions say again and again that they have nothing more."""
     for passed_s in (0.0, *[0.5] * round(2 * seconds)):
         clock.advance_s(passed_s)
@@ -145,21 +145,21 @@ def pass_in_silence(clock: ManualClock, found: JoinInputs, seconds: float) -> No
 def test_process_pause_closes_no_window() -> None:
     """What was on its way meanwhile comes late by as much, and after records that are newer."""
     clock = ManualClock(1_000 * S)
-    views, clicks = LiveSource({"a": shown(100)}), LiveSource({"b": shown(100)})
+    views, clicks = LiveSource({"a": impressions_at(100)}), LiveSource({"b": impressions_at(100)})
     both = inputs(clock, views, clicks)
     try:
         for _ in range(2):
-            until(lambda: taken(both), lambda: None)
-        pass_in_silence(clock, both, 1.0)
+            until(lambda: try_take(both), lambda: None)
+        advance_idle_time(clock, both, 1.0)
         clock.advance_s(500.0)
-        pass_in_silence(clock, both, 9.0)
+        advance_idle_time(clock, both, 9.0)
         assert both.watermark_us() < 100 * S
-        views.contents["a"] += shown(600)
-        clicks.contents["b"] += shown(600)
+        views.contents["a"] += impressions_at(600)
+        clicks.contents["b"] += impressions_at(600)
         for _ in range(2):
-            until(lambda: taken(both), lambda: None)
+            until(lambda: try_take(both), lambda: None)
         assert both.watermark_us() <= 100 * S
-        pass_in_silence(clock, both, 1.0)
+        advance_idle_time(clock, both, 1.0)
         assert both.watermark_us() == 599 * S
     finally:
         views.is_over = clicks.is_over = True
@@ -169,15 +169,15 @@ def test_process_pause_closes_no_window() -> None:
 def test_unresponsive_idle_partition_holds_windows_open() -> None:
     """It may have had a record since, which nobody has seen."""
     clock = ManualClock(1_000 * S)
-    views, clicks = LiveSource({"a": shown(100)}), LiveSource({"b": shown(100)})
+    views, clicks = LiveSource({"a": impressions_at(100)}), LiveSource({"b": impressions_at(100)})
     both = inputs(clock, views, clicks)
     try:
         for _ in range(2):
-            until(lambda: taken(both), lambda: None)
-        pass_in_silence(clock, both, 20.0)
+            until(lambda: try_take(both), lambda: None)
+        advance_idle_time(clock, both, 20.0)
         clicks.is_hung = True
-        views.contents["a"] += shown(200)
-        until(lambda: taken(both), lambda: None)
+        views.contents["a"] += impressions_at(200)
+        until(lambda: try_take(both), lambda: None)
         # What it had answered before is known as well by now.
         for _ in range(10):
             assert both.take(0.01) is None
@@ -215,10 +215,10 @@ def test_closing_ends_the_reader_of_a_stream_whose_writer_has_stopped() -> None:
 
 def test_fast_clock_does_not_close_all_windows() -> None:
     clock = ManualClock(100 * S)
-    source = LiveSource({"a": shown(50, 60, 4_000_000)})
+    source = LiveSource({"a": impressions_at(50, 60, 4_000_000)})
     join_inputs = inputs(clock, source)
     try:
-        until(lambda: taken(join_inputs), lambda: None)
+        until(lambda: try_take(join_inputs), lambda: None)
         assert join_inputs.watermark_us() == 59 * S
     finally:
         source.is_over = True
@@ -231,7 +231,7 @@ def test_future_timestamp_stays_invalid_when_read_later(tmp_path: Path, later_s:
     clock = ManualClock(1_000 * S)
     with LogStreams(tmp_path, clock) as streams:
         for at in (999, 1_030, 1_000):
-            found = records(shown(at))
+            found = records(impressions_at(at))
             assert found is not None
             streams.stream("views").append(found)
         clock.advance_s(later_s)
@@ -248,17 +248,17 @@ def test_future_timestamp_stays_invalid_when_read_later(tmp_path: Path, later_s:
         read = join_inputs.take(TIMEOUT_S)
         assert read is not None
         assert join_inputs.newest_us == 1_000 * S
-        times = event_times(read.chunk.columns, join_inputs.latest_us)[1]
+        times = event_times(read.chunk.columns, join_inputs.max_time_us)[1]
         assert times.tolist() == [True, False, True]
         join_inputs.close()
 
 
 def test_partitions_added_later_are_read() -> None:
     clock = ManualClock(100 * S)
-    source = LiveSource({"a": shown(50)})
+    source = LiveSource({"a": impressions_at(50)})
     join_inputs = inputs(clock, source)
     try:
-        source.contents["b"] = shown(51)
+        source.contents["b"] = impressions_at(51)
         clock.advance_s(10.0)
         names: set[str] = set()
 
@@ -278,22 +278,22 @@ def test_pending_impressions_are_written_when_streams_are_idle(
     tmp_path: Path, restart: bool
 ) -> None:
     clock, sink = ManualClock(1_000 * S), ListSink()
-    views, clicks = LiveSource({"0": shown(10, 20)}), LiveSource({"0": []})
+    views, clicks = LiveSource({"0": impressions_at(10, 20)}), LiveSource({"0": []})
     spec = JoinSpec((LabelSpec("click", "click", 60 * S),))
     plan = JoinPlan(spec, views, clicks, sink, tmp_path, commit_every_s=0.0)
     process = JoinerProcess(plan, clock)
-    until(lambda: process.waiting == 2, process.advance)
+    until(lambda: process.waiting_count == 2, process.process_next_chunk)
     if restart:
         process.commit()
         process.close()
         process = JoinerProcess(plan, clock)
-        assert process.waiting == 2
-    pass_in_silence(clock, process._inputs, 100.0)
-    until(lambda: process.waiting == 0, process.advance)
+        assert process.waiting_count == 2
+    advance_idle_time(clock, process._inputs, 100.0)
+    until(lambda: process.waiting_count == 0, process.process_next_chunk)
     process.commit()
     assert sum(batch.num_rows for batch in sink.batches) == 2
     views.is_over = clicks.is_over = True
-    until(lambda: not process.advance(), lambda: None)
+    until(lambda: not process.process_next_chunk(), lambda: None)
     assert process._inputs.watermark_us() == AFTER_ALL
     process.close()
 
@@ -301,33 +301,33 @@ def test_pending_impressions_are_written_when_streams_are_idle(
 def test_restart_soon_after_a_pause_closes_no_window(tmp_path: Path) -> None:
     """Whoever could not deliver meanwhile tries again in a moment."""
     clock = ManualClock(1_000 * S)
-    views, clicks = LiveSource({"0": shown(100)}), LiveSource({"0": shown(100)})
+    views, clicks = LiveSource({"0": impressions_at(100)}), LiveSource({"0": impressions_at(100)})
     spec = JoinSpec((LabelSpec("click", "click", 60 * S),))
     plan = JoinPlan(spec, views, clicks, ListSink(), tmp_path, commit_every_s=0.0)
     with JoinerProcess(plan, clock) as process:
-        until(lambda: process.waiting == 1, process.advance)
-        pass_in_silence(clock, process._inputs, 1.0)
+        until(lambda: process.waiting_count == 1, process.process_next_chunk)
+        advance_idle_time(clock, process._inputs, 1.0)
         clock.advance_s(500.0)
-        views.contents["0"] += shown(600)
-        until(lambda: process.waiting == 2, process.advance)
+        views.contents["0"] += impressions_at(600)
+        until(lambda: process.waiting_count == 2, process.process_next_chunk)
     with JoinerProcess(plan, clock) as process:
-        views.contents["0"] += shown(601)
-        clicks.contents["0"] += shown(601)
+        views.contents["0"] += impressions_at(601)
+        clicks.contents["0"] += impressions_at(601)
         everything = {"impressions": {"0": 3}, "actions": {"0": 2}}
-        until(lambda: process._inputs.positions == everything, process.advance)
-        assert process.waiting == 3
+        until(lambda: process._inputs.positions == everything, process.process_next_chunk)
+        assert process.waiting_count == 3
         views.is_over = clicks.is_over = True
 
 
 def test_stopped_joiner_saves_its_consumed_records(tmp_path: Path) -> None:
-    views, clicks = LiveSource({"0": shown(10, 20)}), LiveSource({"0": []})
+    views, clicks = LiveSource({"0": impressions_at(10, 20)}), LiveSource({"0": []})
     spec = JoinSpec((LabelSpec("click", "click", 60 * S),))
     plan = JoinPlan(spec, views, clicks, ListSink(), tmp_path, commit_every_s=1e9)
     stop = threading.Event()
     with JoinerProcess(plan, ManualClock(1_000 * S)) as process:
-        until(lambda: process.waiting == 2, process.advance)
+        until(lambda: process.waiting_count == 2, process.process_next_chunk)
         stop.set()
         process.run(stop)
         views.is_over = clicks.is_over = True
     with JoinerProcess(plan) as process:
-        assert process.waiting == 2
+        assert process.waiting_count == 2

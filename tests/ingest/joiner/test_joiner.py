@@ -65,7 +65,7 @@ def deliveries(draw: st.DrawFn) -> list[list[Impression | Action]]:
     return [list(order[a:b]) for a, b in zip([0, *cuts], [*cuts, len(order)], strict=True)]
 
 
-def joined(
+def run_joiner(
     spec: JoinSpec, steps: Sequence[Sequence[Impression | Action]], part: int = 0, parts: int = 1
 ) -> tuple[Joiner, list[pa.RecordBatch]]:
     """What a joiner writes whose watermark is as high as it may be."""
@@ -104,14 +104,14 @@ def split(
 def test_each_impression_gives_one_example_with_the_labels_of_its_windows(
     spec: JoinSpec, steps: list[list[Impression | Action]]
 ) -> None:
-    joiner, found = joined(spec, steps)
+    joiner, found = run_joiner(spec, steps)
     shown, acted = split(steps)
     assert examples_in(spec, found) == expected(spec, shown, acted)
     assert joiner.waiting == 0
     counts = joiner.counts
     assert counts.impressions == len(shown) == counts.examples + counts.duplicates
     assert joiner.segments.n_bytes == sum(
-        joiner.segments.whole(number).nbytes for number in [joiner.segments.newest] if shown
+        joiner.segments.load_segment(number).nbytes for number in [joiner.segments.newest] if shown
     )
 
 
@@ -127,7 +127,7 @@ def test_partitioned_joiners_match_a_single_joiner(
     steps: list[list[Impression | Action]], parts: int
 ) -> None:
     spec = SPECS[0]
-    results = [joined(spec, steps, part, parts) for part in range(parts)]
+    results = [run_joiner(spec, steps, part, parts) for part in range(parts)]
     found = examples_in(spec, [batch for _, batches in results for batch in batches])
     assert found == expected(spec, *split(steps))
     assert sum(joiner.counts.impressions for joiner, _ in results) == len(split(steps)[0])
@@ -155,7 +155,7 @@ def test_stream_order_breaks_ties_between_simultaneous_actions(
 ) -> None:
     spec = JoinSpec(tuple(LabelSpec(keep, "rate", 30, keep) for keep in ("first", "last")))
     first, last = (Action("a", 1, 7, "rate", value) for value in values)
-    _, [found] = joined(spec, [[Impression("a", 1, 5), first, last, first]])
+    _, [found] = run_joiner(spec, [[Impression("a", 1, 5), first, last, first]])
     assert (found["first"][0].as_py(), found["last"][0].as_py()) == values
 
 
@@ -267,10 +267,10 @@ def test_join_stays_correct_with_many_impressions() -> None:
         found.append(step.examples)
     found.append(joiner.step(None, records(by_time[at:]), AFTER_ALL).examples)
     batches = [batch for batch in found if batch is not None]
-    assert examples_in(spec, batches) == expected_quickly(spec, shown, acted), f"seed {seed}"
+    assert examples_in(spec, batches) == expected_by_request(spec, shown, acted), f"seed {seed}"
 
 
-def expected_quickly(
+def expected_by_request(
     spec: JoinSpec, shown: Sequence[Impression], acted: Sequence[Action]
 ) -> object:
     by_request: dict[str, tuple[list[Impression], list[Action]]] = {}

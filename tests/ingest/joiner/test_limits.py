@@ -17,17 +17,23 @@ from trilith.ingest.joiner.records import (
     AFTER_ALL,
     BEFORE_ALL,
     JoinCounts,
-    actions_for,
     event_times,
-    reports_in,
-    unused_in,
+    extract_actions,
+    null_future_times,
+    shown_reports,
+    unused_reports,
     with_timestamps,
-    without_times_after,
 )
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
-from trilith.ingest.joiner.status import JoinWatch
-from trilith.ingest.joiner.store import Changes, Era, JoinState, JoinStore, saved_state
+from trilith.ingest.joiner.status import JoinStallDetector
+from trilith.ingest.joiner.store import (
+    JoinState,
+    JoinStore,
+    PendingChanges,
+    SettingsEra,
+    read_saved_state,
+)
 from trilith.ingest.joiner.written_keys import WrittenKeys
 from trilith.model.assembly.event_time import EventTimeSpec
 
@@ -37,8 +43,8 @@ CLICK = LabelSpec("click", "click", 10)
 def test_a_join_has_1_to_32_labels_and_positive_windows():
     labels = tuple(LabelSpec(f"label{n}", f"action{n}", 1) for n in range(33))
     for allowed in (labels[:1], labels[:32]):
-        assert JoinSpec(allowed, remember_us=1).close_us == 1
-    assert [JoinSpec((CLICK,), "drop", first_us).close_us for first_us in (1, 9)] == [1, 9]
+        assert JoinSpec(allowed, remember_us=1).close_delay_us == 1
+    assert [JoinSpec((CLICK,), "drop", first_us).close_delay_us for first_us in (1, 9)] == [1, 9]
     for arguments, why in (
         ((labels,), "define 1 to 32"),
         (((replace(CLICK, window_us=-1),),), "must be positive"),
@@ -92,7 +98,7 @@ def test_an_event_time_is_usable_up_to_the_latest_allowed(times, usable):
 
 def test_only_times_beyond_the_per_record_limit_are_nulled():
     records = pa.record_batch({"event_ts_us": [4, 5, 6, None]})
-    assert without_times_after(records, np.full(4, 5))["event_ts_us"].to_pylist() == [
+    assert null_future_times(records, np.full(4, 5))["event_ts_us"].to_pylist() == [
         4,
         5,
         None,
@@ -107,11 +113,11 @@ def test_an_action_needs_a_request_a_time_and_a_finite_value():
         "value": [2.5, None, float("inf"), 1.0, 1.0, 1.0],
         "action": [*["click"] * 5, None],
     }
-    found, usable = actions_for(pa.record_batch(records), [CLICK], 9)
+    found, usable = extract_actions(pa.record_batch(records), [CLICK], 9)
     assert (usable.tolist(), found.values[usable].tolist()) == ([1, 1, 0, 0, 0], [2.5, 1.0])
-    assert not actions_for(pa.record_batch(records).drop_columns("action"), [CLICK], 9)[1].any()
+    assert not extract_actions(pa.record_batch(records).drop_columns("action"), [CLICK], 9)[1].any()
     unused = pa.record_batch({**records, "action": ["unused"] * 6})
-    assert unused_in(unused, 9)[1].tolist() == [1, 1, 1, 0, 0, 1]
+    assert unused_reports(unused, 9)[1].tolist() == [1, 1, 1, 0, 0, 1]
 
 
 def test_a_report_needs_a_request_a_time_and_a_list_and_skips_null_items():
@@ -121,7 +127,7 @@ def test_a_report_needs_a_request_a_time_and_a_list_and_skips_null_items():
         "items": [[7], [7], [7], None, [8, None, 9]],
         "action": ["shown_items"] * 5,
     }
-    found, usable = reports_in(pa.record_batch(records), 9)
+    found, usable = shown_reports(pa.record_batch(records), 9)
     assert usable.tolist() == [0, 1, 1, 0, 0, 1, 1, 1]
     assert (found.values[5:].tolist(), found.times_us[5:].tolist()) == ([3, 0, 2], [2, 2, 2])
 
@@ -140,16 +146,16 @@ def test_every_outcome_of_an_impression_ends_its_wait():
         "unusable_impressions": 8,
         "discarded": 16,
     }
-    assert JoinCounts(impressions=100, **ended).waiting == 69
+    assert JoinCounts(impressions=100, **ended).waiting_count == 69
 
 
 def test_time_reached_by_another_partition_is_not_an_outlier():
     day_us, times = 86_400_000_000, np.arange(100) * 1_000
     for reached_us, newest_us in ((day_us, day_us), (day_us - 1, 99_000)):
         recent = RecentTimes()
-        assert recent.newest(times[:0], None, 0) == BEFORE_ALL
-        assert recent.newest(times[:50], None, 0) == 49_000
-        assert recent.newest(np.insert(times[50:], 10, day_us), reached_us, 0) == newest_us
+        assert recent.add_times(times[:0], None, 0) == BEFORE_ALL
+        assert recent.add_times(times[:50], None, 0) == 49_000
+        assert recent.add_times(np.insert(times[50:], 10, day_us), reached_us, 0) == newest_us
         assert recent.records == 101
 
 
@@ -157,8 +163,8 @@ def test_key_is_forgotten_only_when_its_whole_bucket_expires():
     known, keys = WrittenKeys(80), np.arange(3, dtype=np.uint64)
     known.add(keys, np.array([9, 10, 20]))
     for before_us, left in ((9, [1, 1, 1]), (10, [0, 1, 1]), (19, [0, 1, 1]), (25, [0, 0, 1])):
-        known.forget(before_us)
-        assert known.contains_ever(keys).tolist() == left
+        known.drop_before(before_us)
+        assert known.ever_contains(keys).tolist() == left
 
 
 def test_newest_full_segments_are_evicted_until_the_rest_fits(monkeypatch):
@@ -175,22 +181,22 @@ def test_newest_full_segments_are_evicted_until_the_rest_fits(monkeypatch):
     stored = Segments(load)
     places = np.array([stored.add(rows(number)) for number in range(7)], np.int32)
     assert places.tolist() == [list(divmod(number, 2)) for number in range(7)]
-    assert [number for number, _ in stored.full(1)] == [1, 2]
+    assert [number for number, _ in stored.full_segments(1)] == [1, 2]
     for most_bytes, used_bytes in ((56, 56), (55, 40), (24, 24)):
-        stored.forget(most_bytes)
+        stored.evict(most_bytes)
         assert stored.n_bytes == used_bytes
     for order in ([0, 1], [1, 0], [0, 0], [0, 6, 1], [5, 4, 3, 2, 1, 0], [0, 2, 4, 6]):
         assert stored.take(*places[order].T)["n"].to_pylist() == order
     assert (loaded, stored.n_bytes) == ([1, 2], 56)
     stored.release(places[1:, 0])
-    assert (stored.take_gone(), stored.take_gone(), stored.n_bytes) == ([1, 2], [], 24)
+    assert (stored.take_released(), stored.take_released(), stored.n_bytes) == ([1, 2], [], 24)
 
 
 def test_a_stall_begins_after_five_seconds_in_a_step_or_after_the_timeout():
     clock = ManualClock(1_000_000)
-    watch = JoinWatch(clock)
+    watch = JoinStallDetector(clock)
     assert (watch.state.stalled_s, watch.state.earlier) == (0, None)
-    watch.begin(25.0)
+    watch.mark_started(25.0)
     for seconds, stalled_s in ((5.0, 0), (0.5, 5.5)):
         clock.advance_s(seconds)
         assert watch.state.stalled_s == stalled_s
@@ -203,7 +209,7 @@ def test_a_stall_begins_after_five_seconds_in_a_step_or_after_the_timeout():
 
 def test_recent_counts_cover_the_last_ten_minutes():
     clock, counts = ManualClock(), JoinCounts()
-    watch = JoinWatch(clock)
+    watch = JoinStallDetector(clock)
     for second in range(700):
         counts.impressions = second
         watch.record(counts, second)
@@ -212,8 +218,8 @@ def test_recent_counts_cover_the_last_ten_minutes():
 
 
 def test_earlier_settings_cover_their_segments_and_times_up_to_their_ends():
-    era, shown_us = Era(10, 30, (), 100, end=5), np.array([70, 71, 90, 91])
-    assert (era.written(shown_us).tolist(), era.ended(shown_us).tolist()) == (
+    era, shown_us = SettingsEra(10, 30, (), 100, end=5), np.array([70, 71, 90, 91])
+    assert (era.written_mask(shown_us).tolist(), era.finalized_mask(shown_us).tolist()) == (
         [1, 1, 1, 0],
         [1, 0, 0, 0],
     )
@@ -236,25 +242,27 @@ def test_state_versions_2_to_4_are_read_and_4_is_written_only_after_reports():
 
 def test_saved_keys_are_deleted_only_once_they_are_older_than_the_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(segments_module, "SEGMENT_ROWS", 1)
-    folder, joiner, changes = tmp_path / "new/folder", Joiner(JoinSpec((CLICK,))), Changes()
+    folder, joiner, changes = tmp_path / "new/folder", Joiner(JoinSpec((CLICK,))), PendingChanges()
     for at_us in (5, 6, 1):
         changes.add(
             joiner.step(
                 pa.record_batch({"request_id": [str(at_us)], "event_ts_us": [at_us]}), None, 0
             )
         )
-    assert (saved_state(folder), folder.exists()) == (None, False)
+    assert (read_saved_state(folder), folder.exists()) == (None, False)
     with closing(JoinStore(folder)) as store:
-        assert (store.written_us, store.forgotten_us()) == (AFTER_ALL, None)
+        assert (store.written_us, store.deleted_until_us()) == (AFTER_ALL, None)
         store.commit(JoinState(), changes, None, newest=2, full=[], oldest_us=6)
         assert [shown.shown_us.tolist() for shown in store.segments()] == [[6], [1]]
-        assert store.forgotten_us() == 5
+        assert store.deleted_until_us() == 5
         tidied = []
         for _ in range(64):
-            store.commit(JoinState(sequence=7), Changes(), None, newest=2, full=[], oldest_us=7)
-            tidied.append(store.forgotten_us() == 6)
+            store.commit(
+                JoinState(sequence=7), PendingChanges(), None, newest=2, full=[], oldest_us=7
+            )
+            tidied.append(store.deleted_until_us() == 6)
         assert tidied == [False] * 63 + [True]
-    assert saved_state(folder) == JoinState(sequence=7)
+    assert read_saved_state(folder) == JoinState(sequence=7)
     with closing(JoinStore(folder)) as store:
         assert store.written_us / 1e6 == pytest.approx(
             (folder / "data.mdb").stat().st_mtime, abs=1e-3

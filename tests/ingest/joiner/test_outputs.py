@@ -13,7 +13,7 @@ from tests.ingest.joiner.reference import Action, examples_in, expected
 from tests.ingest.joiner.streams import ListSink, ListSource, streams
 from tests.ingest.joiner.test_process import SPECS, CrashError, plan_for, run
 from trilith.ingest.errors import JoinStoreError
-from trilith.ingest.joiner.outputs import partitions_of
+from trilith.ingest.joiner.outputs import choose_output_partitions
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -39,10 +39,13 @@ class Partition(ListSink):
 def test_the_partition_of_a_request_never_changes() -> None:
     """A joiner that restarts under a new release must split its last commit in the same way."""
     examples = pa.record_batch({"request_id": [*"abcdefgh"], "page": [*"aaaa", *[None] * 4]})
-    by_request = partitions_of(examples, 8, "request_id").tolist()
+    by_request = choose_output_partitions(examples, 8, "request_id").tolist()
     assert by_request == [1, 3, 2, 6, 5, 3, 4, 5]
-    assert partitions_of(examples, 8, "page").tolist() == [by_request[0]] * 4 + by_request[4:]
-    assert partitions_of(examples, 8, "absent").tolist() == by_request
+    assert (
+        choose_output_partitions(examples, 8, "page").tolist()
+        == [by_request[0]] * 4 + by_request[4:]
+    )
+    assert choose_output_partitions(examples, 8, "absent").tolist() == by_request
 
 
 @pytest.mark.system
@@ -109,4 +112,4 @@ def test_crashes_between_partitions_lose_and_repeat_nothing(tmp_path: Path, spec
         spec, used, acted
     )
     assert process.counts.discarded == len(set(shown)) - len(set(used))
-    assert process.counts.waiting == process.waiting == 0
+    assert process.counts.waiting_count == process.waiting_count == 0

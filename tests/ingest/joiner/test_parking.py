@@ -10,15 +10,15 @@ import pyarrow as pa
 import pytest
 
 from tests.ingest.joiner.test_reports import candidates, record, report, restarted_step, step
-from tests.more import more
+from tests.more import extra_cases
 from trilith.ingest.joiner import entries, parked, store
 from trilith.ingest.joiner.database import Database
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.parked import ROW, ParkedRows
-from trilith.ingest.joiner.process import restored
+from trilith.ingest.joiner.process import restore_joiner
 from trilith.ingest.joiner.records import AFTER_ALL, NewImpressions
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
-from trilith.ingest.joiner.store import Changes, JoinState, JoinStore
+from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges
 
 LABELS = (LabelSpec("click", "click", 300, delay=True), LabelSpec("stars", "rate", 400, "last"))
 SPECS = [
@@ -62,7 +62,7 @@ def output(folder, spec, steps, restarts):
         joined, (*_, joiner) = zip(*(restarted_step(folder, spec, *s) for s in steps), strict=True)
     else:
         with closing(JoinStore(folder)) as opened:
-            joiner = restored(spec, JoinState(), opened, 0, 1)
+            joiner = restore_joiner(spec, JoinState(), opened, 0, 1)
             joined = [step(joiner, *arguments) for arguments in steps]
     # An action is late instead of alone for as long as its finished impression stays in the table.
     counts = replace(joiner.counts, actions_late=0, actions_alone=0)
@@ -70,7 +70,7 @@ def output(folder, spec, steps, restarts):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-@pytest.mark.parametrize("seed", [*range(4), *more((n,) for n in range(4, 40))])
+@pytest.mark.parametrize("seed", [*range(4), *extra_cases((n,) for n in range(4, 40))])
 def test_parking_changes_neither_examples_nor_their_order(tmp_path, monkeypatch, seed, restarts):
     spec = replace(SPECS[seed % 4], remember_us=1_000, tallied=frozenset({"request_id", "item"}))
     wanted = output(tmp_path / "large", spec, traffic(seed), restarts)
@@ -88,7 +88,7 @@ def test_memory_holds_a_bounded_table_and_an_address_per_waiting_request(tmp_pat
     monkeypatch.setattr("trilith.ingest.joiner.joiner.MOST_EXAMPLES", 100)
     with closing(JoinStore(tmp_path)) as opened:
         spec = JoinSpec((LabelSpec("click", "click", 2_000),), remember_us=100)
-        joiner = restored(spec, JoinState(), opened, 0, 1)
+        joiner = restore_joiner(spec, JoinState(), opened, 0, 1)
         table = joiner._entries
         for now_us in range(0, 9_000, 100):
             rows = [record(f"r{now_us + n // 10}", now_us + n // 10, item=n) for n in range(100)]
@@ -109,16 +109,16 @@ def test_step_advances_the_watermark_to_the_due_time_of_its_last_example(disorde
 
 def test_only_the_slices_with_wanted_rows_are_read(tmp_path, monkeypatch):
     monkeypatch.setattr(store, "_SLICE_BYTES", 81)
-    decoded, decode = [], store._decoded
-    monkeypatch.setattr(store, "_decoded", lambda data: decoded.append(data) or decode(data))
+    decoded, decode = [], store._decode_rows
+    monkeypatch.setattr(store, "_decode_rows", lambda data: decoded.append(data) or decode(data))
     with closing(JoinStore(tmp_path)) as opened:
         for numbers in np.arange(200).reshape(2, -1):
-            changes = Changes()
+            changes = PendingChanges()
             shown = NewImpressions(0, np.zeros((100, 2), np.uint64), numbers, numbers < 0)
             changes.shown.append((shown, pa.record_batch({"n": numbers})))
             opened.commit(JoinState(), changes, None, newest=0, full=(), oldest_us=0)
         places = [199, 3, 3, *range(100, 110), 9]
-        assert opened.payload(0, np.array(places, np.int32))["n"].to_pylist() == places
+        assert opened.load_columns(0, np.array(places, np.int32))["n"].to_pylist() == places
     assert len(decoded) == 3
 
 

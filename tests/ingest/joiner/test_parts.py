@@ -14,22 +14,22 @@ from trilith.base.clock import ManualClock
 from trilith.ingest.joiner import segments as segments_module
 from trilith.ingest.joiner.database import keys_between
 from trilith.ingest.joiner.entries import JoinEntries
-from trilith.ingest.joiner.examples import DueExamples, in_order
+from trilith.ingest.joiner.examples import DueExamples, merge_by_due_time
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.recent_times import RecentTimes
 from trilith.ingest.joiner.records import (
     AFTER_ALL,
     BEFORE_ALL,
     NewImpressions,
-    as_outside,
     event_times,
+    mark_as_external,
     with_timestamps,
 )
 from trilith.ingest.joiner.reloading import SavedImpressions
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
-from trilith.ingest.joiner.status import JoinWatch
-from trilith.ingest.joiner.store import Changes, JoinState, JoinStore
+from trilith.ingest.joiner.status import JoinStallDetector
+from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges
 from trilith.ingest.joiner.written_keys import WrittenKeys
 from trilith.model.assembly.event_time import EventTimeSpec
 
@@ -52,7 +52,7 @@ def test_examples_are_merged_by_time_and_ties_keep_their_order(batches, expected
         DueExamples(pa.record_batch({"n": [next(numbers) for _ in at_us]}), np.array(at_us))
         for at_us in batches
     ]
-    assert (in_order(due)["n"].to_pylist(), in_order([])) == (expected, None)
+    assert (merge_by_due_time(due)["n"].to_pylist(), merge_by_due_time([])) == (expected, None)
 
 
 def test_an_action_at_the_time_of_its_impression_counts_and_a_weight_is_kept():
@@ -77,19 +77,19 @@ def test_missing_or_unreadable_time_column_gives_no_event_time():
         None,
         5,
     ]
-    marked = as_outside(pa.record_batch({"a": [1], "tally": ["shown"], "z": [2]}))
+    marked = mark_as_external(pa.record_batch({"a": [1], "tally": ["shown"], "z": [2]}))
     assert (marked.schema.names, marked["tally"].to_pylist()) == (["a", "z", "tally"], ["outside"])
 
 
 def test_a_stall_restarts_after_a_compilation_and_ends_with_a_fault():
     clock = ManualClock(1_000_000)
-    watch = JoinWatch(clock)
-    watch.begin(25.0)
+    watch = JoinStallDetector(clock)
+    watch.mark_started(25.0)
     clock.advance_s(30.0)
-    watch._note_compilation()
+    watch._record_compilation()
     clock.advance_s(6.0)
     assert watch.state.stalled_s == 6
-    watch.fail("full")
+    watch.record_failure("full")
     assert watch.state.stalled_s == 0
 
 
@@ -114,9 +114,9 @@ def test_a_finished_segment_is_dropped_once_it_can_get_no_more_rows(monkeypatch)
     stored, row = Segments(), pa.record_batch({"n": [1]})
     for number, waiting in ((4, 1), (2, 0)):
         stored.restore(number, waiting)
-    assert (stored.take_gone(), stored.add(row)) == ([2], (5, 0))
+    assert (stored.take_released(), stored.add(row)) == ([2], (5, 0))
     stored.release(np.array([5]))
-    assert (stored.take_gone(), stored.add(row), stored.take_gone(), stored.n_bytes) == (
+    assert (stored.take_released(), stored.add(row), stored.take_released(), stored.n_bytes) == (
         [],
         (6, 0),
         [5],
@@ -136,8 +136,8 @@ def test_table_grows_by_half_and_keeps_a_third_of_rows_and_index_free(monkeypatc
     parked = Mock(take=lambda _: (), taken_us=0)
     table, sizes = JoinEntries() if limit is None else JoinEntries(parked, 100 * limit), []
     for begin, end in ((0, 16_384), (16_384, 16_385), (16_385, 36_864), (36_864, 36_865)):
-        table.find(keys_of_numbers(range(begin, end)))
-        sizes.append(table.n_bytes // 100)
+        table.find_or_create(keys_of_numbers(range(begin, end)))
+        sizes.append(table.size_bytes // 100)
         assert 1.5 * sizes[-1] <= len(table._slots) <= 3 * sizes[-1]
     assert sizes == [16_384, 36_864, 36_864, 45_000 if limit == 45_000 else 82_944]
     assert table.used == (11_250 + 1 if limit == 45_000 else 36_865)
@@ -214,9 +214,9 @@ def test_a_report_without_candidates_counts_as_unmatched_after_thirty_seconds():
 def test_new_partition_is_compared_with_others_until_it_has_its_own_times():
     now_us, day_us = 10**15, 86_400_000_000
     ahead = now_us + day_us + np.arange(64)
-    assert RecentTimes().newest(ahead[:1], now_us, now_us) == BEFORE_ALL
-    assert RecentTimes().newest(ahead[:1], ahead[0] - 1, now_us) == ahead[0]
-    assert RecentTimes().newest(ahead, now_us, now_us) == ahead[-1]
+    assert RecentTimes().add_times(ahead[:1], now_us, now_us) == BEFORE_ALL
+    assert RecentTimes().add_times(ahead[:1], ahead[0] - 1, now_us) == ahead[0]
+    assert RecentTimes().add_times(ahead, now_us, now_us) == ahead[-1]
 
 
 def test_keys_stay_known_after_a_partial_disk_write(monkeypatch, tmp_path):
@@ -238,7 +238,7 @@ def test_keys_stay_known_after_a_partial_disk_write(monkeypatch, tmp_path):
     ):
         known.add(added, np.zeros(len(added), np.int64))
         assert (file.stat().st_size if file.exists() else None) == size
-        assert known.contains_ever(keys).tolist() == (keys <= added[-1]).tolist()
+        assert known.ever_contains(keys).tolist() == (keys <= added[-1]).tolist()
 
 
 @pytest.mark.parametrize(("commits", "pieces"), [(5, 5), (6, 1)])
@@ -246,17 +246,23 @@ def test_a_full_segment_of_more_than_five_pieces_is_saved_again_as_one(tmp_path,
     joiner = Joiner(JoinSpec((CLICK,)))
     with closing(JoinStore(tmp_path)) as store:
         for number in range(commits):
-            changes, shown = Changes(), {"request_id": [str(number)], "event_ts_us": [number]}
+            changes, shown = (
+                PendingChanges(),
+                {"request_id": [str(number)], "event_ts_us": [number]},
+            )
             acted = pa.record_batch({**shown, "action": ["click"]}) if number < 2 else None
             changes.add(joiner.step(pa.record_batch(shown), acted, -9))
-            full = [(0, joiner.segments.whole(0))] if number == commits - 1 else []
+            full = [(0, joiner.segments.load_segment(0))] if number == commits - 1 else []
             store.commit(JoinState(), changes, None, newest=0, full=full, oldest_us=-9)
-        with store._database.reading() as transaction:
+        with store._database.read_transaction() as transaction:
             assert [
                 len(keys_between(transaction, kind, kind + b"\xff")) for kind in (b"p", b"k", b"a")
             ] == [pieces, pieces, min(pieces, 2)]
         for places in ([0, 1, 2, 3, 4], [4, 0, 0], [3]):
-            assert store.payload(0, np.array(places, np.int32))["event_ts_us"].to_pylist() == places
+            assert (
+                store.load_columns(0, np.array(places, np.int32))["event_ts_us"].to_pylist()
+                == places
+            )
         assert [acted.times_us.tolist() for _, acted in store.actions()] == [[0, 1]]
 
 
@@ -264,11 +270,16 @@ def test_a_folder_of_an_earlier_release_may_have_lost_any_expired_key(tmp_path):
     with closing(JoinStore(tmp_path)) as store:
         store._database.write(lambda transaction: transaction.put(b"s", JoinState().encode()))
         store.commit(
-            JoinState(), Changes(), pa.record_batch({"n": [1]}), newest=0, full=[], oldest_us=7
+            JoinState(),
+            PendingChanges(),
+            pa.record_batch({"n": [1]}),
+            newest=0,
+            full=[],
+            oldest_us=7,
         )
-        assert (store.forgotten_us(), store.examples().num_rows) == (6, 1)
-        store.settle()
-        assert store.examples() is None
+        assert (store.deleted_until_us(), store.pending_examples().num_rows) == (6, 1)
+        store.clear_pending_examples()
+        assert store.pending_examples() is None
 
 
 @pytest.mark.parametrize(("rows", "is_copied"), [(100, False), (92, False), (90, True)])

@@ -13,7 +13,7 @@ import pytest
 
 from tests.ingest.joiner.reference import examples_in, expected
 from tests.ingest.joiner.streams import ListSink, ListSource, streams
-from tests.more import more
+from tests.more import extra_cases
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import JoinStoreError
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
@@ -73,20 +73,20 @@ def run(plan: JoinPlan) -> JoinerProcess:
     ("spec", "seed"),
     [
         *((spec, n % 2) for n, spec in enumerate(SPECS)),
-        *more((s, n) for s in SPECS for n in (2, 3)),
+        *extra_cases((s, n) for s in SPECS for n in (2, 3)),
     ],
     ids=lambda value: getattr(value, "policy", value),
 )
 def test_crash_between_any_two_steps_loses_and_duplicates_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spec: JoinSpec, seed: int
 ) -> None:
-    process, sink, crashes = crashed(tmp_path, monkeypatch, spec, seed)
+    process, sink, crashes = run_with_crashes(tmp_path, monkeypatch, spec, seed)
     found = examples_in(spec, sink.batches)
     assert found == expected(spec, *streams(seed)), f"seed {seed}, {crashes} crashes"
-    assert process.waiting == 0
+    assert process.waiting_count == 0
     # Whether an action comes after the end of its impression depends on who is read first; so does
     # whether two labels are corrected at once.
-    whole = run_whole(tmp_path / "whole", seed, spec).counts
+    whole = run_to_end(tmp_path / "whole", seed, spec).counts
     varying = {"actions_late": 0, "corrections": 0, "actions_alone": 0}
     assert replace(process.counts, **varying) == replace(whole, **varying)
     # After a restart an impression that has ended may not be known any more: what comes later for it is alone.
@@ -94,7 +94,9 @@ def test_crash_between_any_two_steps_loses_and_duplicates_nothing(
     shown_us = {
         (impression.request_id, impression.item): impression.event_ts_us for impression in shown
     }
-    late = [a for a in acted if a.event_ts_us > shown_us[a.request_id, a.item] + spec.close_us]
+    late = [
+        a for a in acted if a.event_ts_us > shown_us[a.request_id, a.item] + spec.close_delay_us
+    ]
     assert whole.actions_alone == 0
     assert process.counts.actions_alone <= len(late)
 
@@ -105,7 +107,7 @@ def test_each_view_and_outcome_is_emitted_once_for_counting(
 ) -> None:
     """Beside the same examples, whose own views and outcomes are marked as counted; whatever crashes."""
     spec = replace(spec, tallied=frozenset({"request_id", "item"}))
-    _, sink, crashes = crashed(tmp_path, monkeypatch, spec, 1)
+    _, sink, crashes = run_with_crashes(tmp_path, monkeypatch, spec, 1)
     rows = [row for batch in sink.batches for row in batch.to_pylist()]
     shown, acted = (Counter[tuple[str, int, int]](), Counter[tuple[str, int, str]]())
     examples = [row for row in rows if row["tally"] == "not"]
@@ -130,7 +132,7 @@ def test_each_view_and_outcome_is_emitted_once_for_counting(
     assert set(acted.values()) == {1}, f"{crashes} crashes"
 
 
-def crashed(
+def run_with_crashes(
     folder: Path, monkeypatch: pytest.MonkeyPatch, spec: JoinSpec, seed: int
 ) -> tuple[JoinerProcess, ListSink, int]:
     """A joiner that was begun again until it came to the end, what it wrote, and how often it crashed."""
@@ -167,12 +169,12 @@ def crashed(
     return process, sink, crashes
 
 
-def run_whole(folder: Path, seed: int, spec: JoinSpec) -> JoinerProcess:
+def run_to_end(folder: Path, seed: int, spec: JoinSpec) -> JoinerProcess:
     return run(plan_for(folder, seed, spec, ListSink()))
 
 
 def test_finished_impressions_leave_no_state_in_the_folder(tmp_path: Path) -> None:
-    run_whole(tmp_path, 1, SPECS[0])
+    run_to_end(tmp_path, 1, SPECS[0])
     store = JoinStore(tmp_path)
     held = list(store.segments())
     store.close()
@@ -180,7 +182,7 @@ def test_finished_impressions_leave_no_state_in_the_folder(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("before", "after"), [*CHANGES, *more(OTHER_CHANGES)], ids=lambda spec: spec.policy
+    ("before", "after"), [*CHANGES, *extra_cases(OTHER_CHANGES)], ids=lambda spec: spec.policy
 )
 def test_changing_windows_causes_no_duplicates(
     tmp_path: Path, before: JoinSpec, after: JoinSpec
@@ -189,7 +191,7 @@ def test_changing_windows_causes_no_duplicates(
     plan = plan_for(tmp_path, 2, before, sink)
     with JoinerProcess(plan, ManualClock(1 << 50)) as process:
         for _ in range(30):
-            process.advance()
+            process.process_next_chunk()
         process.commit()
     run(replace(plan, spec=after))
     examples = [batch.to_pylist() for batch in sink.batches]
@@ -204,7 +206,7 @@ def test_a_stop_just_after_a_start_with_shorter_windows_loses_nothing(tmp_path: 
     for spec, steps in (SPECS[0], 30), (SPECS[1], 0):
         with JoinerProcess(replace(plan, spec=spec), ManualClock(1 << 50)) as process:
             for _ in range(steps):
-                process.advance()
+                process.process_next_chunk()
             process.commit()
     run(replace(plan, spec=SPECS[1]))
     assert sum(batch.num_rows for batch in sink.batches) == 750
@@ -217,7 +219,7 @@ def test_labels_can_be_reordered_between_restarts(tmp_path: Path) -> None:
     for spec in (first, second, second, first):
         with JoinerProcess(replace(plan, spec=spec), ManualClock(1 << 50)) as process:
             for _ in range(15):
-                process.advance()
+                process.process_next_chunk()
             process.commit()
     run(plan)
     assert examples_in(first, sink.batches) == expected(first, *streams(3))
@@ -236,7 +238,7 @@ def test_state_folder_older_than_its_written_examples_is_rejected(tmp_path: Path
 
 
 def test_corrupt_folder_is_named_in_the_error(tmp_path: Path) -> None:
-    run_whole(tmp_path, 1, SPECS[0])
+    run_to_end(tmp_path, 1, SPECS[0])
     (tmp_path / "data.mdb").write_bytes(b"nothing that LMDB knows" * 1_000)
     with pytest.raises(JoinStoreError, match="join into a new stream"):
         JoinerProcess(plan_for(tmp_path, 1, SPECS[0], ListSink()))

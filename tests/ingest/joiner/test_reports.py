@@ -12,10 +12,10 @@ import pyarrow as pa
 import pytest
 
 from trilith.ingest.joiner.joiner import Joiner
-from trilith.ingest.joiner.process import restored, with_era
+from trilith.ingest.joiner.process import restore_joiner, with_label_settings
 from trilith.ingest.joiner.records import AFTER_ALL, JoinCounts
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
-from trilith.ingest.joiner.store import Changes, JoinState, JoinStore
+from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges
 from trilith.ingest.sources.json_columns import json_column
 
 CLICK = (LabelSpec("click", "click", 100),)
@@ -51,18 +51,18 @@ def step(joiner, rows, watermark_us=0):
     return joiner.step(batch(shown), batch(acted), watermark_us)
 
 
-def written(joined, *columns):
+def output_rows(joined, *columns):
     rows = [] if joined.examples is None else joined.examples.to_pylist()
     return [tuple(row.get(name) for name in columns) for row in rows]
 
 
 def test_only_reported_items_are_written_and_moved_ones_lose_propensity():
     joiner, columns = Joiner(AT_ONCE), ("item", "position", "propensity")
-    assert written(step(joiner, [*candidates("a"), record("plain", item=9)]), "item") == [(9,)]
-    found = written(step(joiner, [report("a", [0, "4", None, 1, 0])]), *columns)
+    assert output_rows(step(joiner, [*candidates("a"), record("plain", item=9)]), "item") == [(9,)]
+    found = output_rows(step(joiner, [report("a", [0, "4", None, 1, 0])]), *columns)
     assert found == [(0, 0, 0.5), (4, 1, None), (1, 3, None)]
     longer = step(joiner, [report("a", [0, 4, None, 1, 0, 3])])
-    assert written(longer, *columns) == [(3, 5, None)]
+    assert output_rows(longer, *columns) == [(3, 5, None)]
     assert step(joiner, [], AFTER_ALL).examples is None
     assert joiner.counts == JoinCounts(impressions=5, examples=5, candidates=5, reports=2)
 
@@ -93,7 +93,7 @@ def test_additional_report_continues_after_the_earlier_ones(tmp_path, how, lists
         joined = (
             restarted_step(tmp_path, AT_ONCE, rows, 0)[0] if is_restarted else step(joiner, rows)
         )
-        found += written(joined, "request_id", "item", "position")
+        found += output_rows(joined, "request_id", "item", "position")
     assert sorted(found) == [
         *(("a", *pair) for pair in enumerate(positions)),
         ("b", 0, 1),
@@ -104,16 +104,16 @@ def test_additional_report_continues_after_the_earlier_ones(tmp_path, how, lists
 def test_full_report_extends_one_that_was_saved_without_its_length():
     joiner = Joiner(AT_ONCE)
     saved = step(Joiner(AT_ONCE), [report("a", [0, 1])]).acted
-    joiner.restore_acted(saved._replace(values=np.array([0.0, 0.0, 1.0])))
+    joiner.restore_actions(saved._replace(values=np.array([0.0, 0.0, 1.0])))
     step(joiner, candidates("a"))
-    found = written(step(joiner, [report("a", [0, 1, 2])]), "item", "position", "propensity")
+    found = output_rows(step(joiner, [report("a", [0, 1, 2])]), "item", "position", "propensity")
     assert found == [(2, 2, 0.5)]
 
 
 def test_item_listed_twice_keeps_the_propensity_of_its_slate_candidate():
     unchosen = record("a", item=0, position_before_report=-1, propensity=None)
     joined = step(Joiner(AT_ONCE), [unchosen, *candidates("a"), report("a", [0])])
-    assert written(joined, "item", "propensity") == [(0, 0.5)]
+    assert output_rows(joined, "item", "propensity") == [(0, 0.5)]
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_candidates_that_arrive_after_their_request_expired_count_once(
                 joined, joiner = restarted_step(tmp_path, AT_ONCE, own, 200)
             else:
                 joined = step(joiner, own, 200)
-            found += [item for (item,) in written(joined, "item")]
+            found += [item for (item,) in output_rows(joined, "item")]
     counts = joiner.counts
     assert (found, counts.reports_missing, counts.impressions) == (items, missing, len(items))
 
@@ -170,20 +170,20 @@ def test_candidates_indistinguishable_from_duplicates_count_as_too_late():
     for watermark_us in 155, 156, 156:
         step(joiner, candidates("a"), watermark_us)
     counts = joiner.counts
-    assert (counts.reports_missing, counts.too_late, counts.waiting) == (1, 5, 0)
+    assert (counts.reports_missing, counts.too_late, counts.waiting_count) == (1, 5, 0)
 
 
 def test_a_report_waits_for_late_candidates():
     joiner = Joiner(AT_ONCE)
     step(joiner, [report("a", [3])], MINUTE_US)
-    assert written(step(joiner, candidates("a")), "item") == [(3,)]
+    assert output_rows(step(joiner, candidates("a")), "item") == [(3,)]
 
 
 @pytest.mark.parametrize("action", ["shown", "shown_items"])
 def test_label_keeps_its_action_and_state_stays_backward_compatible(action):
     joiner = Joiner(JoinSpec((LabelSpec("seen", action, 10),)))
     rows = [record("a", item=1), record("a", item=1, action=action, items=[2])]
-    assert written(step(joiner, rows, AFTER_ALL), "item", "seen") == [(1, 1)]
+    assert output_rows(step(joiner, rows, AFTER_ALL), "item", "seen") == [(1, 1)]
     saved = msgpack.unpackb(JoinState(counts=joiner.counts).encode())
     assert (saved["version"], [*saved["counts"]][-1]) == (3, "discarded")
 
@@ -191,14 +191,16 @@ def test_label_keeps_its_action_and_state_stays_backward_compatible(action):
 def restarted_step(folder, spec, rows, watermark_us, part=0, parts=1):
     """Restore a joiner, run one step and commit it. Return the step's output and the joiner."""
     with closing(JoinStore(folder)) as store:
-        state, changes = store.state() or JoinState(), Changes()
-        joiner = restored(spec, state, store, part, parts)
-        *eras, era = with_era(state, spec, joiner.segments.newest).eras
+        state, changes = store.state() or JoinState(), PendingChanges()
+        joiner = restore_joiner(spec, state, store, part, parts)
+        *eras, era = with_label_settings(state, spec, joiner.segments.newest).eras
         changes.add(joined := step(joiner, rows, watermark_us))
         eras = (*eras, replace(era, watermark_us=joiner.watermark_us))
         state = JoinState(watermark_us=joiner.watermark_us, counts=joiner.counts, eras=eras)
         newest = joiner.segments.newest
-        store.commit(state, changes, None, newest=newest, full=[], oldest_us=joiner.oldest_us)
+        store.commit(
+            state, changes, None, newest=newest, full=[], oldest_us=joiner.remembered_since_us
+        )
     return joined, joiner
 
 
@@ -227,11 +229,11 @@ def test_reports_give_the_same_output_as_logging_only_the_shown_items(tmp_path, 
             rows = [row for row, arrival in zip(sent, arrivals, strict=True) if arrival == number]
             until_us = 20 * number - 10 if number < 17 else AFTER_ALL
             joined, joiner = restarted_step(tmp_path / str(part), spec, rows, until_us, part, 2)
-            found.update(written(joined, *columns))
+            found.update(output_rows(joined, *columns))
         assert joiner.counts.reports_unmatched == joiner.counts.waiting == joiner.waiting == 0
         assert joiner.segments.n_bytes == 0
         missing += joiner.counts.reports_missing
-    assert found == Counter(written(step(Joiner(spec), direct, AFTER_ALL), *columns))
+    assert found == Counter(output_rows(step(Joiner(spec), direct, AFTER_ALL), *columns))
     assert missing == 6
 
 
@@ -240,4 +242,4 @@ def test_candidates_survive_a_change_of_policy_and_labels(tmp_path):
     restarted_step(tmp_path, AT_ONCE, [*candidates("a"), report("b", [4])], 10)
     restarted_step(tmp_path, waits, [*candidates("b", 7), report("a", [2])], 20)
     joined, _ = restarted_step(tmp_path, waits, [], AFTER_ALL)
-    assert written(joined, "request_id", "item") == [("a", 2), ("b", 4)]
+    assert output_rows(joined, "request_id", "item") == [("a", 2), ("b", 4)]

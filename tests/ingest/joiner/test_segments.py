@@ -12,7 +12,7 @@ def test_segments_with_long_strings_are_evicted_by_size() -> None:
     row = pa.record_batch({"user": ["x" * SEGMENT_BYTES]})
     segments = Segments(load=lambda _: row)
     places = [segments.add(row) for _ in range(4)]
-    segments.forget(0)
+    segments.evict(0)
     assert segments.n_bytes == row.nbytes  # of the one that is being filled
     numbers = np.array([number for number, _ in places], np.int32)
     taken = segments.take(numbers, np.zeros(4, np.int32))

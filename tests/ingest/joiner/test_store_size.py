@@ -66,8 +66,8 @@ def test_a_state_with_a_map_of_a_terabyte_opens_in_little_address_space(
     monkeypatch.setattr(database, "_FIRST_MAP_BYTES", 1 << 40)
     with closing(store.JoinStore(tmp_path)) as old:
         state = store.JoinState(sequence=1)
-        old.commit(state, store.Changes(), None, newest=0, full=(), oldest_us=0)
+        old.commit(state, store.PendingChanges(), None, newest=0, full=(), oldest_us=0)
     printed = subprocess.check_output([sys.executable, "-c", LIMITED, tmp_path], text=True)
     assert printed.startswith("1\n")
     assert "does not fit into the address space" in printed
-    assert store.saved_state(tmp_path).sequence == 2
+    assert store.read_saved_state(tmp_path).sequence == 2

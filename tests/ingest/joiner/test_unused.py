@@ -25,7 +25,7 @@ def reports(*entries: tuple[str | None, Any]) -> pa.RecordBatch:
     )
 
 
-def written(joiner: Joiner, *steps: tuple[Any, Any], columns: Sequence[str] = ()) -> list[Any]:
+def join_to_rows(joiner: Joiner, *steps: tuple[Any, Any], columns: Sequence[str] = ()) -> list[Any]:
     joined = [joiner.step(*step, 0) for step in steps] + [joiner.step(None, None, AFTER_ALL)]
     rows = [
         row
@@ -40,19 +40,22 @@ def written(joiner: Joiner, *steps: tuple[Any, Any], columns: Sequence[str] = ()
 def test_a_report_discards_a_request_or_one_item(*, is_early: bool) -> None:
     joiner = Joiner(JoinSpec(CLICK))
     steps = [(SHOWN, None), (None, reports(("a", None), ("b", "2"), (None, None)))]
-    assert written(joiner, *steps[:: -1 if is_early else 1], (SHOWN, None)) == [("b", 1)]
+    assert join_to_rows(joiner, *steps[:: -1 if is_early else 1], (SHOWN, None)) == [("b", 1)]
     counts = joiner.counts
     assert (counts.discarded, counts.duplicates, counts.unusable_actions) == (3, 4, 1)
-    assert counts.waiting == joiner.waiting == 0
+    assert counts.waiting_count == joiner.waiting == 0
 
 
 def test_an_early_report_also_stops_fake_negatives_and_counted_views() -> None:
     spec = JoinSpec(CLICK, "fake_negatives", tallied=frozenset({"request_id", "item"}))
     steps = (None, reports(("a", None), ("b", 2))), (SHOWN, None)
-    assert written(Joiner(spec), *steps, columns=["tally"]) == [("b", 1, "shown"), ("b", 1, "not")]
+    assert join_to_rows(Joiner(spec), *steps, columns=["tally"]) == [
+        ("b", 1, "shown"),
+        ("b", 1, "not"),
+    ]
 
 
 def test_a_label_of_the_same_name_keeps_its_action() -> None:
     joiner = Joiner(JoinSpec((LabelSpec("unused", "unused", 10),)))
-    found = written(joiner, (SHOWN, reports(("b", 2))), columns=["unused"])
+    found = join_to_rows(joiner, (SHOWN, reports(("b", 2))), columns=["unused"])
     assert found == [("a", 1, 0), ("a", 2, 0), ("b", 1, 0), ("b", 2, 1)]

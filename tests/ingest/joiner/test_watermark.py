@@ -20,7 +20,7 @@ from trilith.ingest.joiner.inputs import JoinInputs, StreamChunk
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.records import BEFORE_ALL
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
-from trilith.ingest.joiner.store import Changes, JoinState, JoinStore, saved_state
+from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges, read_saved_state
 from trilith.ingest.stream.events import EventChunk
 from trilith.ps.stream import Span
 
@@ -49,7 +49,7 @@ class Live:
     def wait(self, timeout_s):
         self.scheduler.sleep(timeout_s)
 
-    def keep(self, consumer, positions):
+    def retain_from(self, consumer, positions):
         self.kept.append((consumer, positions))
 
     def read(self, partition, begin):
@@ -68,7 +68,7 @@ def scheduler():
         yield running
 
 
-def opened(scheduler, *sources, **settings):
+def open_inputs(scheduler, *sources, **settings):
     settings = {"newest_us": BEFORE_ALL, "lateness_us": 2 * SECOND_US, "idle_s": 5.0} | settings
     return JoinInputs(dict(enumerate(sources)), {}, scheduler, max_ahead_us=10**15, **settings)
 
@@ -83,7 +83,7 @@ def read_for(scheduler, inputs, seconds):
 
 def test_an_idle_stream_stops_holding_the_watermark_and_then_the_clock_moves_it(scheduler):
     behind, ahead = Live(scheduler), Live(scheduler)
-    inputs = opened(scheduler, behind, ahead)
+    inputs = open_inputs(scheduler, behind, ahead)
     behind.add(100)
     ahead.add(110)
     assert read_for(scheduler, inputs, 3.0) == 98
@@ -93,21 +93,21 @@ def test_an_idle_stream_stops_holding_the_watermark_and_then_the_clock_moves_it(
     assert read_for(scheduler, inputs, 1.0) == 118
     assert read_for(scheduler, inputs, 2.0) == 118
     assert read_for(scheduler, inputs, 1.0) == 118 + 5.5
-    assert (inputs.positions, inputs.held_back_s) == ({0: {"0": 1}, 1: {"0": 2}}, 0)
+    assert (inputs.positions, inputs.watermark_delay_s) == ({0: {"0": 1}, 1: {"0": 2}}, 0)
 
 
 @pytest.mark.parametrize(("away_s", "held_s"), [(0.8, 0), (1.5, 1.5), (30, 30)])
 def test_a_pause_holds_the_watermark_back_by_its_length_for_ten_seconds(scheduler, away_s, held_s):
     source = Live(scheduler)
-    inputs = opened(scheduler, source, idle_s=1e9)
+    inputs = open_inputs(scheduler, source, idle_s=1e9)
     source.add(100)
     read_for(scheduler, inputs, 2.0)
     source.is_away = True
     assert read_for(scheduler, inputs, away_s) == 98
     source.is_away = False
     assert read_for(scheduler, inputs, 9.5) == 98 - held_s
-    assert inputs.held_back_s == pytest.approx(held_s, abs=0.25)
-    assert (read_for(scheduler, inputs, 1.0), inputs.held_back_s) == (98, 0)
+    assert inputs.watermark_delay_s == pytest.approx(held_s, abs=0.25)
+    assert (read_for(scheduler, inputs, 1.0), inputs.watermark_delay_s) == (98, 0)
 
 
 def test_downtime_holds_the_watermark_back_until_the_backlog_is_read(scheduler):
@@ -121,14 +121,14 @@ def test_downtime_holds_the_watermark_back_until_the_backlog_is_read(scheduler):
             yield next(read(partition, begin))
 
     source.read = backlog
-    inputs = opened(scheduler, source, newest_us=100 * SECOND_US, away_us=40 * SECOND_US)
+    inputs = open_inputs(scheduler, source, newest_us=100 * SECOND_US, away_us=40 * SECOND_US)
     assert read_for(scheduler, inputs, 30.2) == 160 - 2 - 40
     assert read_for(scheduler, inputs, 1.0) == 162 - 2
 
 
 def test_a_new_partition_is_found_within_five_seconds(scheduler):
     source = Live(scheduler)
-    inputs = opened(scheduler, source)
+    inputs = open_inputs(scheduler, source)
     source.names = ["0", "1"]
     for seconds, names in ((4.5, ["0"]), (1.0, ["0", "1"])):
         read_for(scheduler, inputs, seconds)
@@ -150,7 +150,7 @@ class Joining:
         """Return all rows that have been written by then."""
         end_s = self.scheduler.monotonic_s() + seconds
         while self.scheduler.monotonic_s() < end_s:
-            assert self.process.advance()
+            assert self.process.process_next_chunk()
         return [row for batch in self.sink.batches for row in batch.to_pylist()]
 
 
@@ -161,7 +161,7 @@ def test_example_is_written_after_default_lateness_and_frees_its_records(schedul
             job.shown.add(second)
             job.acted.add(second, action=["click"])
             assert [row["click"] for row in job.run_for(0.5)] == [1] * examples
-        assert (job.process.watermark_us, job.process.waiting) == (SECOND_US, 2)
+        assert (job.process.watermark_us, job.process.waiting_count) == (SECOND_US, 2)
         for seconds, kept in ((8.0, [{}]), (1.0, [{}, {"0": 3}])):
             job.run_for(seconds)
             job.process.commit()
@@ -217,7 +217,7 @@ def test_exactly_one_joiner_forwards_a_catalog_update(
 def test_polling_pauses_after_records_and_slows_down_when_idle(scheduler):
     source, waits_s = Live(scheduler), []
     source.wait = lambda timeout_s: scheduler.sleep(waits_s.append(timeout_s) or timeout_s)
-    inputs = opened(scheduler, source, rest_s=3.0)
+    inputs = open_inputs(scheduler, source, rest_s=3.0)
     read_for(scheduler, inputs, 20.0)
     assert waits_s == sorted(waits_s)
     assert waits_s[0] < waits_s[-1]
@@ -236,10 +236,10 @@ class Scripted:
     def __init__(self, folder, monkeypatch, **settings):
         self.clock, self.sink, self.read = ManualClock(1_000 * SECOND_US), ListSink(), 0
         self.inputs = Mock(
-            have_ended=False,
+            all_ended=False,
             positions={},
             newest_us=0,
-            latest_us=10**15,
+            max_time_us=10**15,
             **{"watermark_us.return_value": 0},
         )
         self.opened = Mock(return_value=self.inputs)
@@ -258,7 +258,7 @@ class Scripted:
         )
         chunk = EventChunk(Span("0", self.read - rows, self.read), offsets, batch)
         self.inputs.take.return_value = StreamChunk("impressions", chunk) if rows else None
-        self.process.advance()
+        self.process.process_next_chunk()
         return self.process.counts.impressions, self.process._state.counts.impressions
 
     @property
@@ -321,7 +321,7 @@ def test_restart_adds_the_downtime_to_the_watermark_holdback(
         watermark_us=watermark_s * SECOND_US if watermark_s else BEFORE_ALL,
     )
     with closing(JoinStore(tmp_path)) as store:
-        store.commit(state, Changes(), None, newest=0, full=[], oldest_us=0)
+        store.commit(state, PendingChanges(), None, newest=0, full=[], oldest_us=0)
     os.utime(tmp_path / "data.mdb", (993, 993))
     job = Scripted(tmp_path, monkeypatch)
     with job.process:
@@ -341,24 +341,24 @@ def test_a_state_with_another_split_is_rejected_and_its_folder_is_released(
     tmp_path, monkeypatch, saved, partitioner, why
 ):
     with closing(JoinStore(tmp_path)) as store:
-        store.commit(JoinState(**saved), Changes(), None, newest=0, full=[], oldest_us=0)
+        store.commit(JoinState(**saved), PendingChanges(), None, newest=0, full=[], oldest_us=0)
     with pytest.raises(JoinStoreError, match=why):
         Scripted(tmp_path, monkeypatch, partitioner=partitioner)
-    assert saved_state(tmp_path) == JoinState(**saved)
+    assert read_saved_state(tmp_path) == JoinState(**saved)
 
 
 def test_an_idle_stream_is_polled_less_often_after_a_hundred_empty_polls(scheduler):
     source, waits_s = Live(scheduler), []
     source.wait = lambda timeout_s: scheduler.sleep(waits_s.append(timeout_s) or timeout_s)
     source.add(100)
-    read_for(scheduler, opened(scheduler, source), 6.0)
+    read_for(scheduler, open_inputs(scheduler, source), 6.0)
     assert waits_s[:102] == [0.05] * 100 + [0.25] * 2
 
 
 def test_shared_source_forwards_its_own_records_and_announces_partitions(scheduler):
     source = Live(scheduler)
     source.has_new_partitions, source.own = False, lambda chunk: ("own", chunk.columns.num_rows)
-    inputs = opened(scheduler, source)
+    inputs = open_inputs(scheduler, source)
     source.add(1, 2)
     source.names = ["0", "1"]
     assert (inputs.take(1.0) or inputs.take(1.0), list(inputs.positions[0])) == (

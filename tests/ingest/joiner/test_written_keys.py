@@ -33,8 +33,8 @@ def test_keys_are_known_until_their_bucket_expires(monkeypatch, spill):
         assert not known.contains(keys[rows], times[rows]).any()
         known.add(keys[rows], times[rows])
     assert (known.contains(keys, times) == is_added).all()
-    known.forget(350)
-    assert (known.contains_ever(keys) == is_added & (times >= 300)).all()
+    known.drop_before(350)
+    assert (known.ever_contains(keys) == is_added & (times >= 300)).all()
 
 
 def test_memory_does_not_grow_with_the_number_of_keys(monkeypatch):

@@ -183,7 +183,7 @@ def fake_registry(
             server.shutdown()
 
 
-def record(name: str, /, **fields: Any) -> dict[str, Any]:
+def avro_record(name: str, /, **fields: Any) -> dict[str, Any]:
     """The Avro schema of a record, by the types of its fields."""
     return {
         "type": "record",
@@ -192,12 +192,12 @@ def record(name: str, /, **fields: Any) -> dict[str, Any]:
     }
 
 
-def logical(kind: str, name: str, /, **more: Any) -> dict[str, Any]:
+def avro_logical_type(kind: str, name: str, /, **more: Any) -> dict[str, Any]:
     """The Avro schema of a logical type."""
     return {"type": kind, "logicalType": name, **more}
 
 
-def compiled(**files: str) -> Callable[[str], Any]:
+def compile_protos(**files: str) -> Callable[[str], Any]:
     """The classes of messages by name, as protoc makes them of the texts of NAME.proto."""
     from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
     from grpc_tools import protoc

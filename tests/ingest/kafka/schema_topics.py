@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from tests.ingest.kafka.broker import produce
-from tests.ingest.kafka.registry import LONG_AGO_MS, FakeRegistry, logical
+from tests.ingest.kafka.registry import LONG_AGO_MS, FakeRegistry, avro_logical_type
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.registry import Registry
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -44,7 +44,7 @@ class Topics:
         self.cluster.make_topic(name)
         produce(self.cluster.servers, name, values, timestamp=LONG_AGO_MS, **message)
         wanted = None if columns is None else tuple(columns)
-        view = KafkaView(payload, wanted, follow=False, registry=Registry(self.registry.url))
+        view = KafkaSettings(payload, wanted, follow=False, registry=Registry(self.registry.url))
         return KafkaTopicSource(KafkaTopic(self.cluster.servers, name), view)
 
     def read(self, *arguments: Any, **message: Any) -> list[EventChunk]:
@@ -60,7 +60,7 @@ def reasons(chunks: Sequence[EventChunk]) -> dict[int, str]:
     return {record.offset: record.reason for chunk in chunks for record in chunk.rejected}
 
 
-def head(registry: FakeRegistry, schema: Any) -> bytes:
+def avro_header(registry: FakeRegistry, schema: Any) -> bytes:
     """What messages of an Avro schema begin with."""
     return struct.pack(">bI", 0, registry.register("own", {"schema": json.dumps(schema)})["id"])
 
@@ -81,26 +81,42 @@ AVRO: dict[str, tuple[Any, Any, Any]] = {
     "raw": ("bytes", b"ab", "ab"),
     "absent": (["null", "float"], None, None),
     "present": (["null", "float"], 0.7, 0.7),
-    "either": (["null", "string", "double", logical("int", "date")], AT.date(), "2024-01-03"),
+    "either": (
+        ["null", "string", "double", avro_logical_type("int", "date")],
+        AT.date(),
+        "2024-01-03",
+    ),
     "wide": (["float", "double"], ("double", 0.10000000149), 0.10000000149),
     "kind": ({"type": "enum", "name": "Kind", "symbols": ["VIEW", "BUY"]}, "BUY", "BUY"),
     "again": ("Kind", "VIEW", "VIEW"),
-    "millis": (logical("long", "timestamp-millis"), AT, AT),
-    "micros": (logical("long", "timestamp-micros"), AT, AT),
-    "nanos": (logical("long", "timestamp-nanos"), 1_704_276_672_500_000_999, AT),
-    "local": (logical("long", "local-timestamp-micros"), 1_500_000, "1970-01-01 00:00:01.5"),
-    "never": (logical("long", "timestamp-micros"), 1 << 62, f"{1 << 62} microseconds after 1970"),
-    "day": (logical("int", "date"), date(2024, 1, 3), "2024-01-03"),
-    "clock": (logical("int", "time-millis"), time(10, 11, 12, 500_000), "10:11:12.5"),
-    "price": (logical("bytes", "decimal", precision=9, scale=2), Decimal("-12.50"), -12.5),
+    "millis": (avro_logical_type("long", "timestamp-millis"), AT, AT),
+    "micros": (avro_logical_type("long", "timestamp-micros"), AT, AT),
+    "nanos": (avro_logical_type("long", "timestamp-nanos"), 1_704_276_672_500_000_999, AT),
+    "local": (
+        avro_logical_type("long", "local-timestamp-micros"),
+        1_500_000,
+        "1970-01-01 00:00:01.5",
+    ),
+    "never": (
+        avro_logical_type("long", "timestamp-micros"),
+        1 << 62,
+        f"{1 << 62} microseconds after 1970",
+    ),
+    "day": (avro_logical_type("int", "date"), date(2024, 1, 3), "2024-01-03"),
+    "clock": (avro_logical_type("int", "time-millis"), time(10, 11, 12, 500_000), "10:11:12.5"),
+    "price": (
+        avro_logical_type("bytes", "decimal", precision=9, scale=2),
+        Decimal("-12.50"),
+        -12.5,
+    ),
     "round": (
-        logical("fixed", "decimal", precision=20, scale=2, size=9) | {"name": "Money"},
+        avro_logical_type("fixed", "decimal", precision=20, scale=2, size=9) | {"name": "Money"},
         Decimal("9007199254740993.00"),
         9007199254740993,
     ),
-    "uuid": (logical("string", "uuid"), ID, str(ID)),
-    "packed": (logical("fixed", "uuid", size=16) | {"name": "Id"}, ID.bytes, str(ID)),
-    "unheard": (logical("long", "no-such-type"), 5, 5),
+    "uuid": (avro_logical_type("string", "uuid"), ID, str(ID)),
+    "packed": (avro_logical_type("fixed", "uuid", size=16) | {"name": "Id"}, ID.bytes, str(ID)),
+    "unheard": (avro_logical_type("long", "no-such-type"), 5, 5),
 }
 
 

@@ -10,11 +10,11 @@ import pytest
 
 from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import mock_cluster
-from tests.ingest.kafka.registry import LONG_AGO_MS, FakeRegistry, fake_registry, record
+from tests.ingest.kafka.registry import LONG_AGO_MS, FakeRegistry, avro_record, fake_registry
 from tests.ingest.kafka.schema_topics import NUMBERS, reasons, rows, zigzag
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.registry import Registry
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -79,7 +79,7 @@ def topic(cluster: MockCluster) -> KafkaTopic:
 def decoded(topic: KafkaTopic, registry: Contexts, schema_id: int, *columns: str) -> list[Any]:
     message = b"\0" + schema_id.to_bytes(4, "big") + RECORD
     produce(topic.servers, topic.topic, [message], timestamp=LONG_AGO_MS)
-    view = KafkaView("avro", columns, follow=False, registry=Registry(registry.url))
+    view = KafkaSettings("avro", columns, follow=False, registry=Registry(registry.url))
     chunks = list(KafkaTopicSource(topic, view).read(f"{topic.topic}/0", 0))
     assert reasons(chunks) == {}
     [row] = rows(chunks)
@@ -90,9 +90,9 @@ def decoded(topic: KafkaTopic, registry: Contexts, schema_id: int, *columns: str
 def test_an_id_is_looked_up_in_the_context_of_the_topic(
     topic: KafkaTopic, registry: Contexts, has_namesake: bool
 ) -> None:
-    schema_id = registry.add(":.eu:", f"{topic.topic}-value", record("Click", **RIGHT))
+    schema_id = registry.add(":.eu:", f"{topic.topic}-value", avro_record("Click", **RIGHT))
     if has_namesake:
-        assert registry.add("", "orders-value", record("Click", **SWAPPED)) == schema_id
+        assert registry.add("", "orders-value", avro_record("Click", **SWAPPED)) == schema_id
     assert decoded(topic, registry, schema_id, "user", "item") == [7, 4711]
 
 
@@ -102,10 +102,10 @@ def test_a_reference_is_looked_up_in_the_context_of_its_parent(
 ) -> None:
     for qualifier in ("", ":.eu:", ":.shared:"):
         registry.add(
-            qualifier, "ids", record("Ids", **(RIGHT if qualifier == context else SWAPPED))
+            qualifier, "ids", avro_record("Ids", **(RIGHT if qualifier == context else SWAPPED))
         )
-        registry.add(qualifier, "pair", record("Pair", ids="Ids"), Ids="ids")
-    schema = record("Click", pair="Pair")
+        registry.add(qualifier, "pair", avro_record("Pair", ids="Ids"), Ids="ids")
+    schema = avro_record("Click", pair="Pair")
     schema_id = registry.add(":.eu:", f"{topic.topic}-value", schema, Pair=f"{prefix}pair")
     assert decoded(topic, registry, schema_id, "pair.ids.user", "pair.ids.item") == [7, 4711]
 
@@ -115,5 +115,5 @@ def test_a_subject_that_is_named_after_the_record_is_found_by_its_id(
     topic: KafkaTopic, registry: Contexts, code: int
 ) -> None:
     registry.rejection = code // 100, {"error_code": code, "message": "no"}
-    schema_id = registry.add("", "shop.Click", record("Click", **RIGHT))
+    schema_id = registry.add("", "shop.Click", avro_record("Click", **RIGHT))
     assert decoded(topic, registry, schema_id, "user", "item") == [7, 4711]

@@ -10,7 +10,12 @@ import pytest
 
 from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import mock_cluster
-from tests.ingest.kafka.registry import compiled, fake_registry, logical, record
+from tests.ingest.kafka.registry import (
+    avro_logical_type,
+    avro_record,
+    compile_protos,
+    fake_registry,
+)
 from tests.ingest.kafka.schema_topics import (
     AVRO,
     EVERYTHING,
@@ -18,16 +23,16 @@ from tests.ingest.kafka.schema_topics import (
     SHOP,
     USER,
     Topics,
-    head,
+    avro_header,
     reasons,
     rows,
     zigzag,
 )
-from tests.more import more
+from tests.more import extra_cases
 from tests.seeds import seed_of
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.registry import Registry
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -43,12 +48,12 @@ def topics() -> Iterator[Topics]:
 
 @pytest.fixture(scope="module")
 def shop(topics: Topics) -> Any:
-    return compiled(shop=SHOP, user=USER)
+    return compile_protos(shop=SHOP, user=USER)
 
 
 def test_invalid_message_is_rejected_alone_with_a_reason(topics: Topics, shop: Any) -> None:
     registry = topics.registry
-    good = registry.avro(record("Good", id="string"))({"id": "abc"})
+    good = registry.avro(avro_record("Good", id="string"))({"id": "abc"})
     reported = {
         good[:-1]: "not Avro of the schema that it names",
         good + b"\0": "not Avro of the schema that it names",
@@ -57,8 +62,8 @@ def test_invalid_message_is_rejected_alone_with_a_reason(topics: Topics, shop: A
         good[5:]: "without the id of a schema, as Confluent's serializers write it",
         b"": "without the id of a schema, as Confluent's serializers write it",
         b"{broken": "not JSON",
-        head(registry, "long") + b"\2": "not a record of Avro",
-        head(registry, record("Bad", id="Nowhere")): "of a schema that cannot be read",
+        avro_header(registry, "long") + b"\2": "not a record of Avro",
+        avro_header(registry, avro_record("Bad", id="Nowhere")): "of a schema that cannot be read",
         registry.protobuf(shop("shop.Click"))(
             {}
         ): "Protobuf, not Avro; that takes payload: protobuf",
@@ -70,21 +75,23 @@ def test_invalid_message_is_rejected_alone_with_a_reason(topics: Topics, shop: A
 
 def test_declared_avro_lengths_and_depths_are_not_trusted(topics: Topics) -> None:
     def message(kind: Any, body: bytes) -> bytes:
-        return head(topics.registry, record("Hostile", id=kind)) + body
+        return avro_header(topics.registry, avro_record("Hostile", id=kind)) + body
 
-    huge, doubling = zigzag(1 << 60), record("D0", a="null", b="null")
+    huge, doubling = zigzag(1 << 60), avro_record("D0", a="null", b="null")
     for level in range(1, 30):
-        doubling = record(f"D{level}", a=doubling, b=f"D{level - 1}")
+        doubling = avro_record(f"D{level}", a=doubling, b=f"D{level - 1}")
     hostile = [
         *(message(kind, huge) for kind in ("string", "bytes", {"type": "map", "values": "null"})),
         *(
             message({"type": "array", "items": items}, huge)
-            for items in ("null", "boolean", record("Empty"))
+            for items in ("null", "boolean", avro_record("Empty"))
         ),
         message("string", zigzag(-1) + b"abc"),
         message("long", b"\xff" * 100_000),
         message(["null", "Hostile"], b"\2" * 500_000 + b"\0"),
-        message(logical("bytes", "decimal", precision=9), zigzag(500_000) + b"\1" * 500_000),
+        message(
+            avro_logical_type("bytes", "decimal", precision=9), zigzag(500_000) + b"\1" * 500_000
+        ),
         message(doubling, b""),
     ]
     harmless = [
@@ -124,28 +131,29 @@ def test_default_values_cannot_inflate_a_megabyte_to_gigabytes(topics: Topics, s
 
 
 def test_large_messages_get_small_chunks_and_oversized_ones_are_rejected(topics: Topics) -> None:
-    write = topics.registry.avro(record("Long", id="string"))
+    write = topics.registry.avro(avro_record("Long", id="string"))
     name = f"topic-{next(NUMBERS)}"
     topics.cluster.make_topic(name)
     values = [write({"id": "x" * length}) for length in [300_000] * 8 + [400_001]]
     produce(topics.cluster.servers, name, values)
     registry = Registry(topics.registry.url, max_record_bytes=400_000)
     source = KafkaTopicSource(
-        KafkaTopic(topics.cluster.servers, name), KafkaView("avro", follow=False, registry=registry)
+        KafkaTopic(topics.cluster.servers, name),
+        KafkaSettings("avro", follow=False, registry=registry),
     )
     chunks = list(source.read(f"{name}/0", 0))
     assert max(len(chunk.offsets) for chunk in chunks) <= 4
     assert (len(rows(chunks)), reasons(chunks)) == (8, {8: "longer than 400000 bytes"})
 
 
-@pytest.mark.parametrize("messages", [300, *more([8_000])])
+@pytest.mark.parametrize("messages", [300, *extra_cases([8_000])])
 @pytest.mark.parametrize("payload", ["avro", "protobuf"])
 def test_every_corrupted_or_truncated_message_is_parsed_or_rejected(
     topics: Topics, shop: Any, payload: str, messages: int
 ) -> None:
     if payload == "avro":
         write = topics.registry.avro(
-            record("All", **{name: case[0] for name, case in AVRO.items()})
+            avro_record("All", **{name: case[0] for name, case in AVRO.items()})
         )
         good = write({name: case[1] for name, case in AVRO.items()})
     else:

@@ -16,7 +16,7 @@ from tests.seeds import seed_of
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.kafka import consumer
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,7 +47,7 @@ def numbered(first: int, last: int) -> list[bytes]:
 
 def source(cluster: MockCluster, name: str, *, follow: bool = True) -> KafkaTopicSource:
     return KafkaTopicSource(
-        KafkaTopic(cluster.servers, name, SOON), KafkaView(("json"), ("id",), follow)
+        KafkaTopic(cluster.servers, name, SOON), KafkaSettings(("json"), ("id",), follow)
     )
 
 
@@ -68,10 +68,10 @@ class Reader:
 
     def take_to(self, end: int) -> None:
         while self.at < end:
-            if self.take().is_quiet:
+            if self.take().is_idle_marker:
                 self.read.wait(0.05)
 
-    def begin_again(self, at: int) -> None:
+    def restart_at(self, at: int) -> None:
         self.chunks.close()  # type: ignore[attr-defined]
         self.__init__(self.read, self.partition, at)  # type: ignore[misc]
 
@@ -82,7 +82,7 @@ def test_fetch_is_retried_after_any_error(cluster: MockCluster) -> None:
     codes = {code for name, code in known if isinstance(code, int) and name[0] != "_" and code}
     assert {OUT_OF_RANGE, NOT_AUTHORIZED} < codes
     reader = Reader(source(cluster, "clicks"), "clicks/0")
-    assert reader.take().is_quiet
+    assert reader.take().is_idle_marker
     cluster.respond(FETCH, sorted(codes))
     produce(cluster.servers, "clicks", numbered(0, 100))
     reader.take_to(100)
@@ -110,7 +110,7 @@ def test_broker_outages_lose_no_messages(cluster: MockCluster) -> None:
     for broker in cluster.brokers:
         cluster.stop(broker)
     for reader in readers:
-        assert reader.take().is_quiet
+        assert reader.take().is_idle_marker
     for broker in cluster.brokers:
         cluster.start(broker)
     for partition, reader in enumerate(readers):
@@ -144,7 +144,7 @@ def test_partitions_reopened_under_load_deliver_each_message_once(
             cluster.respond(FETCH, [draw.choice([-1, OUT_OF_RANGE, 7])])
         if draw.random() < 0.3 and again < 150:
             again += 1
-            reader.begin_again(max(0, reader.at - draw.randrange(500)))
+            reader.restart_at(max(0, reader.at - draw.randrange(500)))
     for writer in writers:
         writer.join()
     for reader in readers:
@@ -175,9 +175,9 @@ def test_a_partition_that_was_closed_while_it_was_paused_is_read_again(
     held, other = Reader(read, "clicks/1"), Reader(read, "clicks/0")
     held.take_to(2_000)
     produce(cluster.servers, "clicks", numbered(2_000, 4_000), partition=1)
-    while not read._consumer._readings[1].is_paused:
+    while not read._consumer._partition_reads[1].is_paused:
         other.take()
-    held.begin_again(1_000)
+    held.restart_at(1_000)
     held.take_to(4_000)
 
 
@@ -208,7 +208,9 @@ def test_failed_login_is_reported_with_its_reason(
     with pytest.raises(
         SourceError, match=f"no broker responds at .*{reason}.*check source.servers"
     ):
-        KafkaTopicSource(KafkaTopic(cluster.servers, "clicks", {**settings, **login}), KafkaView())
+        KafkaTopicSource(
+            KafkaTopic(cluster.servers, "clicks", {**settings, **login}), KafkaSettings()
+        )
 
 
 def test_denied_topic_is_not_reported_as_missing(cluster: MockCluster) -> None:
@@ -223,7 +225,7 @@ def test_denied_topic_is_not_reported_as_missing(cluster: MockCluster) -> None:
 def test_invalid_certificate_file_gives_a_one_line_error(cluster: MockCluster) -> None:
     settings = {"security.protocol": "ssl", "ssl.ca.location": __file__}
     with pytest.raises(SourceSpecError, match="check tls, sasl and settings"):
-        KafkaTopicSource(KafkaTopic(cluster.servers, "clicks", settings), KafkaView())
+        KafkaTopicSource(KafkaTopic(cluster.servers, "clicks", settings), KafkaSettings())
 
 
 def test_unreadable_topic_is_not_reported_as_idle(cluster: MockCluster) -> None:
@@ -233,9 +235,9 @@ def test_unreadable_topic_is_not_reported_as_idle(cluster: MockCluster) -> None:
     reader = Reader(read, "clicks/0")
 
     def look() -> str | None:
-        assert reader.take().is_quiet
+        assert reader.take().is_idle_marker
         read.wait(0.05)
-        return read.why_unread()
+        return read.unreadable_reason()
 
     assert look() is None
     for broker in cluster.brokers:

@@ -11,7 +11,7 @@ from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import FETCH, mock_cluster
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -32,7 +32,7 @@ def wait_for_id(read: KafkaTopicSource, chunks: Iterator[EventChunk]) -> None:
     """Read on until the source knows which topic this is."""
     assert read._identity is not None
     while not read._identity.is_known:
-        assert next(chunks).is_quiet
+        assert next(chunks).is_idle_marker
 
 
 def test_recreated_topic_has_a_new_identity(
@@ -42,7 +42,9 @@ def test_recreated_topic_has_a_new_identity(
     with mock_cluster() as cluster:
         cluster.make_topic("clicks")
         produce(cluster.servers, "clicks", [MESSAGE] * 3)
-        read = KafkaTopicSource(KafkaTopic(cluster.servers, "clicks"), KafkaView(columns=("id",)))
+        read = KafkaTopicSource(
+            KafkaTopic(cluster.servers, "clicks"), KafkaSettings(columns=("id",))
+        )
         chunks = read.read("clicks/0", 0)
         read_up_to(chunks, 3)
         wait_for_id(read, chunks)
@@ -68,7 +70,7 @@ def test_truncated_log_is_waited_for_or_stops_the_job(
     with mock_cluster() as cluster:
         cluster.make_topic("clicks")
         produce(cluster.servers, "clicks", [MESSAGE] * 10)
-        view = KafkaView(columns=("id",), skip_lost=skip_lost)
+        view = KafkaSettings(columns=("id",), skip_lost=skip_lost)
         read = KafkaTopicSource(KafkaTopic(cluster.servers, "clicks"), view)
         chunks = read.read("clicks/0", 0)
         read_up_to(chunks, 10)
@@ -77,12 +79,12 @@ def test_truncated_log_is_waited_for_or_stops_the_job(
         ends = [7, 8, 9, 10]
         looked: list[int] = []
         monkeypatch.setattr("trilith.ingest.kafka.source._SETTLED_S", 0.0)
-        monkeypatch.setattr(read, "_bounds", lambda _: (0, bounds(ends, looked)))
+        monkeypatch.setattr(read, "_offset_bounds", lambda _: (0, bounds(ends, looked)))
         cluster.respond(FETCH, [OUT_OF_RANGE] * 20)
 
         def read_on() -> None:
             while len(looked) < len(ends):
-                assert next(chunks).is_quiet
+                assert next(chunks).is_idle_marker
                 read.wait(0.05)
 
         with caplog.at_level(logging.WARNING):
@@ -93,7 +95,7 @@ def test_truncated_log_is_waited_for_or_stops_the_job(
             read_on()
         assert "new messages reuse their offsets and are skipped" in caplog.text
         produce(cluster.servers, "clicks", [MESSAGE] * 2)
-        while (chunk := next(chunks)).is_quiet:
+        while (chunk := next(chunks)).is_idle_marker:
             read.wait(0.05)
         assert chunk.span.begin == 10
 
@@ -111,20 +113,20 @@ def test_truncated_and_regrown_log_raises_or_warns(
     with mock_cluster() as cluster:
         cluster.make_topic("clicks")
         produce(cluster.servers, "clicks", [MESSAGE] * 10)
-        view = KafkaView(columns=("id",), skip_lost=skip_lost)
+        view = KafkaSettings(columns=("id",), skip_lost=skip_lost)
         read = KafkaTopicSource(KafkaTopic(cluster.servers, "clicks"), view)
         chunks = read.read("clicks/0", 0)
         read_up_to(chunks, 10)
-        assert next(chunks).is_quiet
-        read._consumer._record(CutOff(), read._consumer._readings[0])  # type: ignore[arg-type]
+        assert next(chunks).is_idle_marker
+        read._consumer._handle_error(CutOff(), read._consumer._partition_reads[0])  # type: ignore[arg-type]
         if not skip_lost:
             with pytest.raises(SourceError, match="the newest 3 messages"):
                 next(chunks)
             return
-        assert next(chunks).is_quiet
+        assert next(chunks).is_idle_marker
         assert "newest 3 messages that were read are gone" in caplog.text
         produce(cluster.servers, "clicks", [MESSAGE] * 2)
-        while (chunk := next(chunks)).is_quiet:
+        while (chunk := next(chunks)).is_idle_marker:
             read.wait(0.05)
         assert chunk.span.begin == 10
 

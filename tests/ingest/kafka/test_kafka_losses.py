@@ -11,7 +11,7 @@ import pytest
 from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker_process, make_topic, produce
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -40,14 +40,14 @@ def forgetful() -> Iterator[KafkaTopic]:
 
 
 def source(topic: KafkaTopic, **view: Any) -> KafkaTopicSource:
-    return KafkaTopicSource(topic, KafkaView(columns=("id",), follow=False, **view))
+    return KafkaTopicSource(topic, KafkaSettings(columns=("id",), follow=False, **view))
 
 
 def test_lost_messages_stop_the_job_or_are_counted(
     forgetful: KafkaTopic, caplog: pytest.LogCaptureFixture
 ) -> None:
     name = f"{forgetful.topic}/0"
-    lost, _ = source(forgetful)._bounds(0)
+    lost, _ = source(forgetful)._offset_bounds(0)
     assert 0 < lost < 400
     with pytest.raises(SourceError, match=f"the next {lost:,} messages were deleted"):
         list(source(forgetful).read(name, 0))
@@ -68,7 +68,7 @@ def test_recreated_topic_is_not_mistaken_for_the_old_one(forgetful: KafkaTopic) 
 def test_new_job_starts_at_the_earliest_retained_offset(forgetful: KafkaTopic) -> None:
     read = source(forgetful)
     name = read.partitions()[0]
-    assert name == f"{forgetful.topic}/0+{read._bounds(0)[0]}"
+    assert name == f"{forgetful.topic}/0+{read._offset_bounds(0)[0]}"
     first = next(iter(read.read(name, 0)))
     assert first.offsets[0] == 0
 
@@ -78,15 +78,15 @@ def test_unresponsive_broker_does_not_block_and_reading_resumes_later() -> None:
     with broker_process() as (process, servers):
         make_topic(servers, "clicks", 1)
         produce(servers, "clicks", [b'{"id": 1}'])
-        read = KafkaTopicSource(KafkaTopic(servers, "clicks"), KafkaView(columns=("id",)))
+        read = KafkaTopicSource(KafkaTopic(servers, "clicks"), KafkaSettings(columns=("id",)))
         chunks = read.read("clicks/0", 0)
         assert next(chunks).columns.to_pylist() == [{"id": 1}]
         process.send_signal(signal.SIGSTOP)
         for _ in range(3):
-            assert next(chunks).is_quiet
+            assert next(chunks).is_idle_marker
         assert read.partitions() == ["clicks/0"]
         process.send_signal(signal.SIGCONT)
         produce(servers, "clicks", [b'{"id": 2}'])
-        while (chunk := next(chunks)).is_quiet:
+        while (chunk := next(chunks)).is_idle_marker:
             read.wait(0.1)
         assert chunk.columns.to_pylist() == [{"id": 2}]

@@ -11,10 +11,10 @@ import pytest
 
 from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import MockCluster, mock_cluster
-from trilith.ingest.arrow import encoded
+from trilith.ingest.arrow import serialize
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.producer import TopicProducer
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -44,7 +44,7 @@ def read(
     cluster.make_topic(topic)
     produce(cluster.servers, topic, values)
     wanted: dict[str, Any] = {"columns": ("id",), "follow": False, **view}
-    source = KafkaTopicSource(KafkaTopic(cluster.servers, topic), KafkaView(**wanted))
+    source = KafkaTopicSource(KafkaTopic(cluster.servers, topic), KafkaSettings(**wanted))
     return list(source.read(f"{topic}/0", 0))
 
 
@@ -88,7 +88,7 @@ def test_arrow_messages_of_changing_schemas_give_the_selected_columns(cluster: M
         pa.record_batch({"other": [0.5], "user.name": ["f"], "id": [8]}),
     ]
     columns = ("absent", "id", "missing", "user.name")
-    chunks = read(cluster, "schemas", [*map(encoded, messages)], payload="arrow", columns=columns)
+    chunks = read(cluster, "schemas", [*map(serialize, messages)], payload="arrow", columns=columns)
     assert {tuple(chunk.columns.schema.names) for chunk in chunks} == {columns}
     rows = [row for chunk in chunks for row in chunk.columns.to_pylist()]
     assert ids(chunks) == [0, 1, 2, 3, 4, 5, 6, None, 8]
@@ -124,7 +124,7 @@ def test_message_without_a_timestamp_has_no_event_time(cluster: MockCluster) -> 
     cluster.make_topic("timed")
     for timestamp in (-1, 5):
         produce(cluster.servers, "timed", [b'{"id": 1}'], timestamp=timestamp)
-    view = KafkaView(columns=("kafka.timestamp_ms",), follow=False)
+    view = KafkaSettings(columns=("kafka.timestamp_ms",), follow=False)
     source = KafkaTopicSource(KafkaTopic(cluster.servers, "timed"), view)
     rows = [row for chunk in source.read("timed/0", 0) for row in chunk.columns.to_pylist()]
     assert [row["kafka.timestamp_ms"] for row in rows] == [None, 5]
@@ -146,7 +146,7 @@ def test_oversized_batch_is_split_and_an_oversized_record_is_dropped(
     # The broker may refuse what the client holds for small enough.
     cluster.respond(PRODUCE, [TOO_LARGE])
     producer.append(pa.record_batch({"id": [40, 41, 42], "text": ["", "", ""]}))
-    view = KafkaView(payload=payload, columns=("id",), follow=False)
+    view = KafkaSettings(payload=payload, columns=("id",), follow=False)
     source = KafkaTopicSource(KafkaTopic(cluster.servers, name), view)
     found = ids([chunk for part in source.partitions() for chunk in source.read(part, 0)])
     assert sorted(map(str, found)) == sorted(map(str, {*range(43)} - {7}))

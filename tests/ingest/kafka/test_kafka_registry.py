@@ -11,13 +11,19 @@ import pytest
 
 from tests.ingest.kafka.broker import CALL_TIMEOUT_S, produce
 from tests.ingest.kafka.mock_cluster import MockCluster, mock_cluster
-from tests.ingest.kafka.registry import LONG_AGO_MS, FakeRegistry, compiled, fake_registry, record
-from tests.ports import rejecting
+from tests.ingest.kafka.registry import (
+    LONG_AGO_MS,
+    FakeRegistry,
+    avro_record,
+    compile_protos,
+    fake_registry,
+)
+from tests.ports import refusing_address
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.registry import Registry
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -51,7 +57,7 @@ def registry() -> Iterator[FakeRegistry]:
         yield made
 
 
-def opened(
+def open_source(
     cluster: MockCluster,
     url: str,
     values: Sequence[bytes],
@@ -63,7 +69,7 @@ def opened(
     name = f"topic-{next(_TOPICS)}"
     cluster.make_topic(name)
     produce(cluster.servers, name, values, timestamp=LONG_AGO_MS)
-    view = KafkaView(payload, ("id",), follow=follow, registry=Registry(url))
+    view = KafkaSettings(payload, ("id",), follow=follow, registry=Registry(url))
     source = KafkaTopicSource(KafkaTopic(cluster.servers, name), view, clock)
     return source, source.read(f"{name}/0", 0)
 
@@ -99,26 +105,26 @@ def test_live_messages_wait_for_the_registry_and_none_is_lost(
     response: Any,
     reported: str,
 ) -> None:
-    write = registry.avro(record("V", id="int"))
+    write = registry.avro(avro_record("V", id="int"))
     values = [b'{"id": 0}', write({"id": 1}), b'{"id": 2}', write({"id": 3})]
     clock = ManualClock()
-    source, chunks = opened(cluster, registry.url, values, clock, follow=True)
+    source, chunks = open_source(cluster, registry.url, values, clock, follow=True)
     registry.response = response
     if response is None:
         registry.is_open.clear()
     before = until(source, chunks, lambda _: "/schemas/ids/1" in registry.requested)
     if response is None:
         clock.advance_s(31)
-    before += until(source, chunks, lambda found: found and source.why_unread())
+    before += until(source, chunks, lambda found: found and source.unreadable_reason())
     assert ids(before) == [0]
     assert before[-1].is_silent
-    assert reported in str(source.why_unread())
+    assert reported in str(source.unreadable_reason())
     assert "Reading is paused" in caplog.text
     registry.response = None
     registry.is_open.set()
     clock.advance_s(1)
     assert ids(until(source, chunks, lambda found: len(ids(found)) == 3)) == [1, 2, 3]
-    assert source.why_unread() is None
+    assert source.unreadable_reason() is None
 
 
 @pytest.mark.parametrize(
@@ -134,8 +140,8 @@ def test_live_messages_wait_for_the_registry_and_none_is_lost(
 def test_finite_stream_fails_at_the_first_message_with_no_available_schema(
     cluster: MockCluster, registry: FakeRegistry, response: Any, reported: str
 ) -> None:
-    values = [b'{"id": 0}', registry.avro(record("V", id="int"))({"id": 1})]
-    _, chunks = opened(
+    values = [b'{"id": 0}', registry.avro(avro_record("V", id="int"))({"id": 1})]
+    _, chunks = open_source(
         cluster, registry.url, values, HastyClock() if response is AWAY else ManualClock()
     )
     registry.response = response
@@ -148,19 +154,19 @@ def test_finite_stream_fails_at_the_first_message_with_no_available_schema(
 def test_unreachable_registry_is_an_error_at_startup(cluster: MockCluster) -> None:
     pytest.importorskip("fastavro")
     with pytest.raises(SourceError, match=r"does not respond \(.*\); check source\.registry"):
-        opened(cluster, f"http://{rejecting()}", [])
+        open_source(cluster, f"http://{refusing_address()}", [])
 
 
 @pytest.mark.parametrize("is_registered", [True, False])
 def test_unknown_schema_lookup_is_retried_for_a_recent_message(
     cluster: MockCluster, registry: FakeRegistry, *, is_registered: bool
 ) -> None:
-    message = registry.avro(record("V", id="int"))({"id": 1})
+    message = registry.avro(avro_record("V", id="int"))({"id": 1})
     schemas, registry.schemas = registry.schemas, {}
     clock = ManualClock(LONG_AGO_MS * 1_000)
-    source, chunks = opened(cluster, registry.url, [message] * 3, clock, follow=True)
+    source, chunks = open_source(cluster, registry.url, [message] * 3, clock, follow=True)
     waited = until(source, chunks, lambda _: registry.requested.count("/schemas/ids/1") >= 2)
-    assert all(chunk.is_quiet for chunk in waited)
+    assert all(chunk.is_idle_marker for chunk in waited)
     if is_registered:
         registry.schemas = schemas
     clock.advance_s(2)
@@ -172,17 +178,17 @@ def test_unknown_schema_lookup_is_retried_for_a_recent_message(
 def test_uncompiled_protobuf_or_missing_reference_is_a_registry_error(
     cluster: MockCluster, registry: FakeRegistry
 ) -> None:
-    kinds = compiled(
+    kinds = compile_protos(
         a='syntax = "proto3"; import "b.proto"; message A { B id = 1; }',
         b='syntax = "proto3"; message B {}',
     )
     message = registry.protobuf(kinds("A"))({})
     registry.compiles = False
     with pytest.raises(SourceError, match=r"as the text of a \.proto file"):
-        list(opened(cluster, registry.url, [message], payload="protobuf")[1])
+        list(open_source(cluster, registry.url, [message], payload="protobuf")[1])
     del registry.subjects["b.proto"]
     with pytest.raises(SourceError, match=r"refers to, such as version 1 of b\.proto"):
-        list(opened(cluster, registry.url, [message], payload="protobuf")[1])
+        list(open_source(cluster, registry.url, [message], payload="protobuf")[1])
 
 
 @pytest.mark.parametrize(
@@ -199,4 +205,4 @@ def test_missing_library_error_names_the_extra_to_install(
     monkeypatch.setitem(sys.modules, library, None)
     monkeypatch.delitem(sys.modules, "trilith.ingest.kafka.avro", raising=False)
     with pytest.raises(SourceSpecError, match=r"install Trilith with the 'registry' extra"):
-        opened(cluster, f"http://{rejecting()}", [], payload=payload)
+        open_source(cluster, f"http://{refusing_address()}", [], payload=payload)

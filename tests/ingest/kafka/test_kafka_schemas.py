@@ -10,7 +10,12 @@ import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 from tests.ingest.kafka.mock_cluster import mock_cluster
-from tests.ingest.kafka.registry import compiled, fake_registry, logical, record
+from tests.ingest.kafka.registry import (
+    avro_logical_type,
+    avro_record,
+    compile_protos,
+    fake_registry,
+)
 from tests.ingest.kafka.schema_topics import (
     AT,
     AVRO,
@@ -38,23 +43,25 @@ def topics() -> Iterator[Topics]:
 
 @pytest.fixture(scope="module")
 def shop(topics: Topics) -> Any:
-    return compiled(shop=SHOP, user=USER)
+    return compile_protos(shop=SHOP, user=USER)
 
 
 def test_avro_values_match_their_json_equivalents(topics: Topics) -> None:
-    write = topics.registry.avro(record("All", **{name: case[0] for name, case in AVRO.items()}))
+    write = topics.registry.avro(
+        avro_record("All", **{name: case[0] for name, case in AVRO.items()})
+    )
     message = write({name: case[1] for name, case in AVRO.items()})
     assert rows(topics.read("avro", [message])) == [{name: case[2] for name, case in AVRO.items()}]
 
 
 def test_nested_avro_fields_have_dotted_names_also_through_references(topics: Topics) -> None:
-    user = record(
-        "shop.User", id="long", home=record("Place", city="string"), work=["null", "Place"]
+    user = avro_record(
+        "shop.User", id="long", home=avro_record("Place", city="string"), work=["null", "Place"]
     )
-    schema = record(
+    schema = avro_record(
         "shop.Click",
         user="User",
-        items={"type": "array", "items": record("Item", id="string", price="float")},
+        items={"type": "array", "items": avro_record("Item", id="string", price="float")},
         params={"type": "map", "values": ["float", "string"]},
     )
     click = {
@@ -90,7 +97,7 @@ def test_protobuf_values_match_their_json_equivalents(topics: Topics, shop: Any)
 
 def test_unset_proto2_field_is_missing_unless_it_declares_a_default(topics: Topics) -> None:
     old = "message Old { optional int32 a = 1; optional int32 b = 2 [default = 5]; }"
-    write = topics.registry.protobuf(compiled(old=f'syntax = "proto2"; {old}')("Old"))
+    write = topics.registry.protobuf(compile_protos(old=f'syntax = "proto2"; {old}')("Old"))
     assert rows(topics.read("protobuf", [write({})])) == [{"a": None, "b": 5}]
 
 
@@ -113,11 +120,11 @@ def test_each_message_uses_its_own_schema_version_which_is_fetched_once(
 ) -> None:
     registry = topics.registry
     if payload == "avro":
-        old = registry.avro(record("V", id="int"))
-        new = registry.avro(record("V", shop="string", id="string"))
+        old = registry.avro(avro_record("V", id="int"))
+        new = registry.avro(avro_record("V", shop="string", id="string"))
     else:
         old, new = (
-            registry.protobuf(compiled(v=f'syntax = "proto3"; message V {{ {fields} }}')("V"))
+            registry.protobuf(compile_protos(v=f'syntax = "proto3"; message V {{ {fields} }}')("V"))
             for fields in ("int32 id = 1;", "string shop = 2; string id = 3;")
         )
     values = [old({"id": 1}), None, new({"id": "x", "shop": "s"}), b'{"id": 3}', old({"id": 4})]
@@ -148,7 +155,7 @@ def test_schema_with_a_single_public_import_resolves_to_that_file(
         }
         return topics.registry.register(name, schema)
 
-    user = compiled(user=USER)("people.User")
+    user = compile_protos(user=USER)("people.User")
     register("user", FileDescriptorProto.FromString(user.DESCRIPTOR.file.serialized_pb))
     register("inner", FileDescriptorProto(), "user")
     register("other", FileDescriptorProto(message_type=[{"name": "Other"}]))
@@ -162,15 +169,17 @@ def test_schema_with_a_single_public_import_resolves_to_that_file(
 
 
 def test_a_column_that_only_the_newest_version_has_is_known(topics: Topics) -> None:
-    old = topics.registry.avro(record("V", id="int"))({"id": 1})
-    new = topics.registry.avro(record("V", id="int", shop="int"))({"id": 1, "shop": 2})
+    old = topics.registry.avro(avro_record("V", id="int"))({"id": 1})
+    new = topics.registry.avro(avro_record("V", id="int", shop="int"))({"id": 1, "shop": 2})
     known = topics.source("avro", [old] * 8_200 + [new], ["id", "shop", "town"]).known_columns()
     assert known == ["id", "shop"]
 
 
 def test_a_number_among_timestamps_is_not_taken_for_microseconds(topics: Topics) -> None:
-    timed = topics.registry.avro(record("V", at=logical("long", "timestamp-millis")))({"at": AT})
-    plain = topics.registry.avro(record("V", at="long"))({"at": 1_704_276_672_500})
+    timed = topics.registry.avro(
+        avro_record("V", at=avro_logical_type("long", "timestamp-millis"))
+    )({"at": AT})
+    plain = topics.registry.avro(avro_record("V", at="long"))({"at": 1_704_276_672_500})
     found = [row["at"] for row in rows(topics.read("avro", [timed, plain]))]
     assert found == ["2024-01-03 10:11:12.5", "1704276672500"]
 
@@ -181,7 +190,7 @@ def test_a_header_may_name_the_schema(topics: Topics, shop: Any, payload: str) -
 
     settings = {"schema.id.serializer": header_schema_id_serializer}
     write = (
-        topics.registry.avro(record("Headed", b="string"), **settings)
+        topics.registry.avro(avro_record("Headed", b="string"), **settings)
         if payload == "avro"
         else topics.registry.protobuf(shop("shop.Outer.Second"), **settings)
     )
@@ -192,9 +201,9 @@ def test_a_header_may_name_the_schema(topics: Topics, shop: Any, payload: str) -
 
 
 def test_debezium_delete_events_are_skipped(topics: Topics) -> None:
-    row = ["null", record("Row", id="long")]
-    source = record("Source", table="string")
-    write = topics.registry.avro(record("Envelope", after=row, source=source, op="string"))
+    row = ["null", avro_record("Row", id="long")]
+    source = avro_record("Source", table="string")
+    write = topics.registry.avro(avro_record("Envelope", after=row, source=source, op="string"))
     values = [
         write({"after": after, "source": {"table": "t"}, "op": op})
         for op, after in (("c", {"id": 1}), ("d", None))

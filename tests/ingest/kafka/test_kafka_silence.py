@@ -14,7 +14,7 @@ from trilith.base.clock import ManualClock
 from trilith.ingest.joiner.inputs import JoinInputs
 from trilith.ingest.kafka import consumer
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,7 +24,7 @@ S = 1_000_000
 SOON = {"reconnect.backoff.ms": "1", "reconnect.backoff.max.ms": "50"}
 
 
-def at(*times_s: int) -> list[bytes]:
+def messages_at(*times_s: int) -> list[bytes]:
     return [json.dumps({"event_ts_us": time_s * S}).encode() for time_s in times_s]
 
 
@@ -41,9 +41,11 @@ def test_broker_outage_closes_no_window() -> None:
         for name, broker in zip(("views", "clicks"), cluster.brokers, strict=True):
             cluster.make_topic(name)
             cluster.lead(name, 0, broker)
-            produce(cluster.servers, name, at(100))
+            produce(cluster.servers, name, messages_at(100))
             topic = KafkaTopic(cluster.servers, name, SOON)
-            sources[name] = KafkaTopicSource(topic, KafkaView(columns=("event_ts_us",), vouch=True))
+            sources[name] = KafkaTopicSource(
+                topic, KafkaSettings(columns=("event_ts_us",), vouch=True)
+            )
         clock = ManualClock(1_000 * S)
         both = JoinInputs(
             sources, {}, clock, newest_us=0, lateness_us=0, idle_s=2.0, max_ahead_us=10_000 * S
@@ -60,12 +62,12 @@ def test_broker_outage_closes_no_window() -> None:
             for _ in range(8):
                 clock.advance_s(0.5)
                 until(has_responded)
-            produce(cluster.servers, "views", at(200))
+            produce(cluster.servers, "views", messages_at(200))
             until(lambda: has_responded() and views.newest_us == 200 * S)
             # Not even what it had said when it went lets time go on.
             assert both.watermark_us() <= 102 * S
             cluster.start(cluster.brokers[1])
-            produce(cluster.servers, "clicks", at(150, 201))
+            produce(cluster.servers, "clicks", messages_at(150, 201))
             until(lambda: has_responded() and clicks.newest_us == 201 * S)
             assert both.watermark_us() <= 200 * S
         finally:
@@ -88,7 +90,7 @@ def test_paused_process_gives_the_broker_time_to_respond(
 
     with mock_cluster() as cluster:
         cluster.make_topic("clicks")
-        produce(cluster.servers, "clicks", at(1))
+        produce(cluster.servers, "clicks", messages_at(1))
         read = consumer.TopicConsumer(KafkaTopic(cluster.servers, "clicks", SOON), clock)
         monkeypatch.setattr(consumer.TopicConsumer, "_fetch", slow)
         read.open(0, 0)

@@ -12,7 +12,7 @@ from tests.ingest.kafka.broker import broker, make_topic
 from trilith.ingest.errors import SinkError
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.sink import KafkaSink
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -51,7 +51,9 @@ def test_restart_completes_an_interrupted_write_without_duplicates(topic: KafkaT
     after.append(records(5, 9), 2)
     assert KafkaSink(topic, "joiner").last_sequence == 2
 
-    read = KafkaTopicSource(topic, KafkaView(columns=("id",), follow=False)).read("examples/0", 0)
+    read = KafkaTopicSource(topic, KafkaSettings(columns=("id",), follow=False)).read(
+        "examples/0", 0
+    )
     found = [value for chunk in read for value in chunk.columns.column("id").to_pylist()]
     assert [value for value in found if value != 100] == list(range(9))
 

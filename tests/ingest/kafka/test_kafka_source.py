@@ -16,7 +16,7 @@ from tests.ports import free_port
 from tests.worker.streams import UNTIMED
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def numbered(first: int, last: int) -> list[bytes]:
 
 def source(servers: str, name: str, **view: object) -> KafkaTopicSource:
     wanted: Mapping[str, object] = {"columns": ("id",), "follow": False, **view}
-    return KafkaTopicSource(KafkaTopic(servers, name), KafkaView(**wanted))  # type: ignore[arg-type]
+    return KafkaTopicSource(KafkaTopic(servers, name), KafkaSettings(**wanted))  # type: ignore[arg-type]
 
 
 def ids(chunks: Iterator[EventChunk]) -> list[object]:
@@ -70,13 +70,13 @@ def test_followed_topic_stays_open_and_reports_that_it_is_idle(servers: str) -> 
     read = source(servers, name, follow=True)
     chunks = read.read(f"{name}/0", 0)
     assert next(chunks).columns.column("id").to_pylist() == [0, 1, 2]
-    assert next(chunks).is_quiet
+    assert next(chunks).is_idle_marker
     produce(servers, name, numbered(3, 5))
     more: list[object] = []
     while len(more) < 2:
         read.wait(0.1)
         found = next(chunks)
-        more += [] if found.is_quiet else ids(iter([found]))
+        more += [] if found.is_idle_marker else ids(iter([found]))
     assert more == [3, 4]
 
 
@@ -88,7 +88,7 @@ def test_two_readers_of_one_partition_each_get_every_message(servers: str) -> No
     old, new = (shared.read(f"{name}/0", 0) for _ in range(2))
 
     def take(reader: Iterator[EventChunk]) -> list[object]:
-        return ids(itertools.islice((chunk for chunk in reader if not chunk.is_quiet), 1))
+        return ids(itertools.islice((chunk for chunk in reader if not chunk.is_idle_marker), 1))
 
     assert take(old) == take(new) == [0, 1]
     produce(servers, name, numbered(2, 4))

@@ -16,7 +16,7 @@ from trilith.ingest.errors import SinkError
 from trilith.ingest.kafka import sink as kafka_sink
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.sink import KafkaSink
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -41,7 +41,7 @@ def records(first: int, last: int, text: str = "") -> pa.RecordBatch:
 
 def ids(servers: str) -> list[int]:
     read = KafkaTopicSource(
-        KafkaTopic(servers, "examples"), KafkaView(columns=("id",), follow=False)
+        KafkaTopic(servers, "examples"), KafkaSettings(columns=("id",), follow=False)
     )
     chunks = list(read.read("examples/0", 0))
     return [row["id"] for chunk in chunks for row in chunk.columns.to_pylist()]
@@ -126,7 +126,7 @@ class SlowCoordinator:
                 super().commit_transaction(timeout_s)
                 coordinator.commits += 1
 
-        monkeypatch.setattr(kafka_sink, "client", lambda _, settings: Producer(settings))
+        monkeypatch.setattr(kafka_sink, "make_client", lambda _, settings: Producer(settings))
 
 
 def test_transactions_start_once_a_slow_coordinator_responds(

@@ -21,11 +21,11 @@ def numbers(chunks: Iterable[EventChunk], begin: int = 0) -> list[int]:
     return found
 
 
-def until_quiet(chunks: Iterator[EventChunk]) -> list[int]:
+def read_until_idle(chunks: Iterator[EventChunk]) -> list[int]:
     """What a live source has at present."""
     found: list[Any] = []
     for chunk in chunks:
-        if chunk.is_quiet:
+        if chunk.is_idle_marker:
             return found
         found += chunk.columns["n"].to_pylist()
     raise AssertionError("a live source ended")

@@ -34,7 +34,7 @@ def read(folder: Path, begin: int = 0) -> list[Any]:
     log = LogReader(folder)
     found: list[Any] = []
     cursor = LogCursor(log, begin)
-    for offset, records in cursor.batches(log.present_end()):
+    for offset, records in cursor.batches(log.durable_end()):
         assert offset == begin + len(found)
         found += records["n"].to_pylist()
     cursor.close()

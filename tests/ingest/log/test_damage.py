@@ -12,7 +12,7 @@ import pytest
 from tests.ingest.log.logs import numbered, read, writer
 from trilith.ingest.errors import CorruptSegmentError, NewerSegmentError
 from trilith.ingest.log.reader import LogCursor, LogReader
-from trilith.ingest.log.segment import segments
+from trilith.ingest.log.segment import list_segments
 from trilith.ingest.log.watermark import NAME
 from trilith.ingest.log.writer import LogSettings
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def whole_log(folder: Path) -> bytes:
+def write_intact_log(folder: Path) -> bytes:
     """A log of one segment with 20 records, a frame each; the segment's bytes."""
     with writer(folder, LogSettings()) as log:
         for n in range(20):
             log.append(numbered(n), "one", n + 1)
-    return segments(folder)[0].path.read_bytes()
+    return list_segments(folder)[0].path.read_bytes()
 
 
 def test_torn_tail_is_truncated_at_any_position(tmp_path: Path) -> None:
-    data = whole_log(tmp_path)
-    path = segments(tmp_path)[0].path
+    data = write_intact_log(tmp_path)
+    path = list_segments(tmp_path)[0].path
     rng = np.random.default_rng(1)
     for size in sorted(rng.integers(600, len(data), 30).tolist(), reverse=True):
         # What is written and not yet durable may be lost in part; the watermark was behind it.
@@ -39,14 +39,14 @@ def test_torn_tail_is_truncated_at_any_position(tmp_path: Path) -> None:
         left = read(tmp_path)
         assert left == list(range(len(left)))
         with writer(tmp_path, LogSettings()) as log:
-            assert (log.end, log.last_sequence("one")) == (len(left), len(left))
+            assert (log.end_offset, log.last_sequence("one")) == (len(left), len(left))
             log.append(numbered(len(left)), "one", len(left) + 1)
         assert read(tmp_path) == list(range(len(left) + 1))
 
 
 def test_no_flipped_byte_is_read_as_a_record(tmp_path: Path) -> None:
-    data = whole_log(tmp_path)
-    path = segments(tmp_path)[0].path
+    data = write_intact_log(tmp_path)
+    path = list_segments(tmp_path)[0].path
     for at in np.random.default_rng(2).integers(0, len(data), 300).tolist():
         damaged = bytearray(data)
         damaged[at] ^= 1 << at % 8
@@ -59,35 +59,35 @@ def test_no_flipped_byte_is_read_as_a_record(tmp_path: Path) -> None:
 def test_writer_continues_in_a_new_segment_after_corruption(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    data = bytearray(whole_log(tmp_path))
-    path, mark = segments(tmp_path)[0].path, (tmp_path / NAME).read_bytes()
+    data = bytearray(write_intact_log(tmp_path))
+    path, mark = list_segments(tmp_path)[0].path, (tmp_path / NAME).read_bytes()
     for at in (len(data) // 2, len(data) - 10):
         (tmp_path / NAME).write_bytes(mark)
         damaged = bytearray(data)
         damaged[at] ^= 1
         path.write_bytes(damaged)
         with writer(tmp_path, LogSettings()) as log:
-            assert log.end == 20
+            assert log.end_offset == 20
             assert f"{path} is damaged at byte" in caplog.text
             log.append(numbered(20))
-        assert [segment.first for segment in segments(tmp_path)] == [0, 20]
+        assert [segment.first for segment in list_segments(tmp_path)] == [0, 20]
         log_reader = LogReader(tmp_path)
         cursor, found = LogCursor(log_reader, 0), []
-        end = log_reader.present_end()
+        end = log_reader.durable_end()
         with pytest.raises(CorruptSegmentError):
             found += [n for _, records in cursor.batches(end) for n in records["n"].to_pylist()]
         assert cursor.skip_lost() == 1
         rest = [n for _, records in cursor.batches(end) for n in records["n"].to_pylist()]
         assert rest[-1] == 20
-        for segment in segments(tmp_path)[1:]:
+        for segment in list_segments(tmp_path)[1:]:
             segment.path.unlink()
 
 
 def test_log_can_be_opened_from_segment_files_alone(tmp_path: Path) -> None:
-    data = whole_log(tmp_path / "log")
+    data = write_intact_log(tmp_path / "log")
     copy = tmp_path / "copy"
     copy.mkdir()
-    (copy / segments(tmp_path / "log")[0].path.name).write_bytes(data)
+    (copy / list_segments(tmp_path / "log")[0].path.name).write_bytes(data)
     assert read(copy) == list(range(20))
     with writer(copy, LogSettings()) as log:
         assert log.append(numbered(20), "one", 21)
@@ -104,9 +104,9 @@ def test_unrelated_file_is_not_treated_as_a_segment(tmp_path: Path) -> None:
 
 
 def test_newer_format_is_distinguished_from_corruption(tmp_path: Path) -> None:
-    data = bytearray(whole_log(tmp_path))
+    data = bytearray(write_intact_log(tmp_path))
     data[4] = 9
-    path = segments(tmp_path)[0].path
+    path = list_segments(tmp_path)[0].path
     path.write_bytes(data)
     with pytest.raises(NewerSegmentError, match="format 9 is newer than format 2"):
         writer(tmp_path)
@@ -118,7 +118,7 @@ def test_invalid_index_is_ignored(tmp_path: Path) -> None:
         for n in range(0, 100_000, 10_000):
             noise = pa.array(np.random.default_rng(n).random((10_000, 2)).tolist())
             log.append(numbered(n, 10_000).append_column("incompressible", noise))
-    index = segments(tmp_path)[0].index
+    index = list_segments(tmp_path)[0].index
     good = index.read_bytes()
     assert len(good) >= 3 * 16
     for content in (b"", good[:20], os.urandom(160), np.arange(20, dtype="<u8").tobytes()):
@@ -132,7 +132,7 @@ def test_compressed_frames_mix_with_others_and_corruption_is_detected(tmp_path: 
         for records in (numbered(0), large, numbered(5_001)):
             log.append(records)
     assert read(tmp_path) == list(range(5_002))
-    path = segments(tmp_path)[0].path
+    path = list_segments(tmp_path)[0].path
     data = bytearray(path.read_bytes())
     assert len(data) < large.nbytes / 3
     data[len(data) // 2] ^= 1

@@ -32,7 +32,7 @@ def test_work_of_many_threads_is_done_once_and_one_group_at_a_time() -> None:
 
     def work(name: int) -> None:
         for i in range(500):
-            turns.take((name, i))
+            turns.submit((name, i))
             assert (name, i) in seen
 
     threads = [threading.Thread(target=work, args=(name,)) for name in range(8)]
@@ -60,12 +60,12 @@ def test_interrupting_the_committing_thread_does_not_block_others() -> None:
 
     def interrupted() -> None:
         with pytest.raises(KeyboardInterrupt):
-            turns.take("first")
+            turns.submit("first")
 
     first = threading.Thread(target=interrupted)
     first.start()
     assert begun.wait(60)
-    others = [threading.Thread(target=turns.take, args=(name,)) for name in "abc"]
+    others = [threading.Thread(target=turns.submit, args=(name,)) for name in "abc"]
     for thread in others:
         thread.start()
     leave.set()

@@ -24,7 +24,7 @@ from trilith.ingest.errors import (
 from trilith.ingest.log import active_segment
 from trilith.ingest.log.reader import LogCursor, LogReader
 from trilith.ingest.log.retention import Retention, commit_offset
-from trilith.ingest.log.segment import segments
+from trilith.ingest.log.segment import list_segments
 from trilith.ingest.log.writer import LogSettings
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def test_log_returns_appended_records_in_order(
         elif step == "reopen":
             log.close()
             log = writer(folder)
-        assert (log.end, log.last_sequence("one")) == (end, sequence)
+        assert (log.end_offset, log.last_sequence("one")) == (end, sequence)
     assert read(folder) == list(range(end))
     begin = min(begin, end)
     assert read(folder, begin) == list(range(begin, end))
@@ -106,7 +106,7 @@ def test_a_reader_sees_records_once_they_are_durable(tmp_path: Path) -> None:
 def test_schemas_can_be_read_while_a_frame_is_being_written(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
         log.append(numbered(0))
-        path = segments(tmp_path)[0].path
+        path = list_segments(tmp_path)[0].path
         whole = path.read_bytes()
         path.write_bytes(whole + whole[: len(whole) // 2 + 1])
         assert LogReader(tmp_path).schemas() == [numbered(0).schema]
@@ -122,7 +122,7 @@ def test_columns_may_change_between_appends(tmp_path: Path) -> None:
         for records in (first, second, first):
             log.append(records)
     reader = LogReader(tmp_path)
-    found = [records for _, records in LogCursor(reader, 0).batches(reader.present_end())]
+    found = [records for _, records in LogCursor(reader, 0).batches(reader.durable_end())]
     assert found == [first, second, first]
 
 
@@ -143,7 +143,7 @@ def test_records_of_any_type_round_trip(tmp_path: Path, column: Any) -> None:
     with writer(tmp_path) as log:
         log.append(records)
     reader = LogReader(tmp_path)
-    [(_, found)] = LogCursor(reader, 0).batches(reader.present_end())
+    [(_, found)] = LogCursor(reader, 0).batches(reader.durable_end())
     assert found.equals(records)
 
 
@@ -172,7 +172,7 @@ def test_unstorable_records_are_rejected_and_nothing_is_written(tmp_path: Path) 
                 log.append(records, "one", 1)
         with pytest.raises(RecordsError, match="out of range; use 1 to"):
             log.append(numbered(0), "one", 0)
-        assert (log.end, log.last_sequence("one")) == (0, 0)
+        assert (log.end_offset, log.last_sequence("one")) == (0, 0)
 
 
 def test_records_that_do_not_fit_leave_the_log_unchanged(
@@ -237,7 +237,7 @@ def test_a_closed_log_rejects_appends(tmp_path: Path) -> None:
         log.append(numbered(0))
 
 
-def filled(folder: Path, retention: Retention) -> LogWriter:
+def make_filled_log(folder: Path, retention: Retention) -> LogWriter:
     log = writer(folder, LogSettings(segment_bytes=2_000, retention=retention))
     for n in range(0, 400, 10):
         log.append(numbered(n, 10))
@@ -246,14 +246,16 @@ def filled(folder: Path, retention: Retention) -> LogWriter:
 
 def test_retention_keeps_records_that_a_consumer_needs(tmp_path: Path) -> None:
     commit_offset(tmp_path, "job", 155)
-    with filled(tmp_path, Retention(size_bytes=4_000)) as log:
-        assert 100 < LogReader(tmp_path).first <= 155
+    with make_filled_log(tmp_path, Retention(size_bytes=4_000)) as log:
+        assert 100 < LogReader(tmp_path).first_offset <= 155
         assert read(tmp_path, 155) == list(range(155, 400))
         commit_offset(tmp_path, "job", 400)
-        log.remove_old()
-        first = LogReader(tmp_path).first
+        log.apply_retention()
+        first = LogReader(tmp_path).first_offset
         assert first > 300
-        assert sum(segment.path.stat().st_size for segment in segments(tmp_path)) <= 4_000 + 2_000
+        assert (
+            sum(segment.path.stat().st_size for segment in list_segments(tmp_path)) <= 4_000 + 2_000
+        )
     with pytest.raises(RecordsGoneError, match=f"starts at record {first}"):
         read(tmp_path, 155)
     assert read(tmp_path, first) == list(range(first, 400))
@@ -261,22 +263,22 @@ def test_retention_keeps_records_that_a_consumer_needs(tmp_path: Path) -> None:
 
 def test_retention_by_age_uses_the_append_time(tmp_path: Path) -> None:
     keep = Retention(age_s=60)
-    filled(tmp_path, keep).close()
+    make_filled_log(tmp_path, keep).close()
     at_once = LogSettings(segment_bytes=2_000, retention=keep)
     with writer(tmp_path, at_once, time_us=59_000_000) as log:
-        log.remove_old()
-        assert LogReader(tmp_path).first == 0
+        log.apply_retention()
+        assert LogReader(tmp_path).first_offset == 0
     with writer(tmp_path, at_once, time_us=61_000_000) as log:
-        log.remove_old()
-        assert LogReader(tmp_path).first == segments(tmp_path)[-1].first > 300
+        log.apply_retention()
+        assert LogReader(tmp_path).first_offset == list_segments(tmp_path)[-1].first > 300
 
 
 def test_a_producer_is_remembered_beyond_the_segment_it_wrote_to(tmp_path: Path) -> None:
-    with filled(tmp_path, Retention(size_bytes=0)) as log:
+    with make_filled_log(tmp_path, Retention(size_bytes=0)) as log:
         log.append(numbered(400), "one", 7)
         for n in range(401, 800, 10):
             log.append(numbered(n, 10))
-    assert len(segments(tmp_path)) == 1
+    assert len(list_segments(tmp_path)) == 1
     with writer(tmp_path) as log:
         assert log.last_sequence("one") == 7
 
@@ -287,7 +289,7 @@ def test_reading_from_an_offset_reads_only_nearby_data(tmp_path: Path) -> None:
             log.append(numbered(n, 10_000))
     reader = LogReader(tmp_path)
     cursor = LogCursor(reader, 155_000)
-    [segment] = segments(tmp_path)
+    [segment] = list_segments(tmp_path)
     damaged = bytearray(segment.path.read_bytes())
     damaged[len(damaged) // 5] ^= 1  # nobody looks there
     segment.path.write_bytes(damaged)
@@ -296,13 +298,13 @@ def test_reading_from_an_offset_reads_only_nearby_data(tmp_path: Path) -> None:
 
 
 def test_reader_overtaken_by_retention_raises_and_can_skip_ahead(tmp_path: Path) -> None:
-    filled(tmp_path, Retention()).close()
+    make_filled_log(tmp_path, Retention()).close()
     reader = LogReader(tmp_path)
     cursor, end = LogCursor(reader, 0), reader.watermark()
     assert next(cursor.batches(end))[0] == 0
-    for segment in segments(tmp_path)[:4]:
+    for segment in list_segments(tmp_path)[:4]:
         segment.path.unlink()
     with pytest.raises(RecordsGoneError):
         list(cursor.batches(end))
     assert cursor.skip_lost() > 0
-    assert next(cursor.batches(end))[0] == reader.first
+    assert next(cursor.batches(end))[0] == reader.first_offset

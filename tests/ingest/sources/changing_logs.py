@@ -45,8 +45,8 @@ class ChangingLogs:
         self._held: dict[Path, list[int]] = {}
         self._is_settling = False
         self._actors = [
-            self._daemon(folder / "web.csv", self._renamed),
-            self._daemon(folder / "app.csv", self._copied),
+            self._daemon(folder / "web.csv", self._rotate_by_rename),
+            self._daemon(folder / "app.csv", self._rotate_by_copy),
             self._exports(),
         ]
         for actor in self._actors:
@@ -79,7 +79,7 @@ class ChangingLogs:
         log = self._begun(path)
         try:
             while not self._is_settling:
-                yield from self._appended(log, path)
+                yield from self._append_records(log, path)
                 if self._rng.random() < 0.2:
                     log = yield from rotated(log, path)
         finally:
@@ -89,7 +89,7 @@ class ChangingLogs:
         self._held[path] = []
         return path.open("ab", buffering=0)
 
-    def _appended(self, log: IO[bytes], path: Path) -> Iterator[None]:
+    def _append_records(self, log: IO[bytes], path: Path) -> Iterator[None]:
         """Some records, in pieces that end anywhere; the log stays open."""
         count = self._rng.randint(1, 2 * self._records)
         numbers = range(self.written, self.written + count)
@@ -107,7 +107,7 @@ class ChangingLogs:
         self.changes.append(f"{path.name}: {numbers}")
         yield
 
-    def _shifted(self, path: Path) -> Iterator[None]:
+    def _shift_rotated(self, path: Path) -> Iterator[None]:
         """log.1 becomes log.2.gz, and so on; the oldest is deleted."""
         for number in range(KEPT, 0, -1):
             for suffix in ("", ".gz"):
@@ -118,25 +118,25 @@ class ChangingLogs:
                     self._deleted(old)
                 else:
                     new = path.with_name(f"{path.name}.{number + 1}{suffix}")
-                    self._moved(old, new)
+                    self._rename_file(old, new)
                     yield
                     if not suffix:
-                        yield from self._compressed(new)
+                        yield from self._compress_file(new)
                 yield
 
-    def _renamed(self, log: IO[bytes], path: Path) -> Generator[None, None, IO[bytes]]:
-        yield from self._shifted(path)
+    def _rotate_by_rename(self, log: IO[bytes], path: Path) -> Generator[None, None, IO[bytes]]:
+        yield from self._shift_rotated(path)
         rotated = path.with_name(f"{path.name}.1")
-        self._moved(path, rotated)
+        self._rename_file(path, rotated)
         yield
         # The daemon writes on until it is told.
-        yield from self._appended(log, rotated)
+        yield from self._append_records(log, rotated)
         log.close()
         yield
         return self._begun(path)
 
-    def _copied(self, log: IO[bytes], path: Path) -> Generator[None, None, IO[bytes]]:
-        yield from self._shifted(path)
+    def _rotate_by_copy(self, log: IO[bytes], path: Path) -> Generator[None, None, IO[bytes]]:
+        yield from self._shift_rotated(path)
         rotated = path.with_name(f"{path.name}.1")
         yield from self._copy(path, rotated, lambda: rotated.open("wb", buffering=0))
         log.truncate(0)
@@ -146,7 +146,7 @@ class ChangingLogs:
         yield
         return log
 
-    def _compressed(self, path: Path) -> Iterator[None]:
+    def _compress_file(self, path: Path) -> Iterator[None]:
         packed = path.with_name(f"{path.name}.gz")
         yield from self._copy(path, packed, lambda: cast("IO[bytes]", gzip.open(packed, "wb", 1)))  # noqa: SIM115
         self._deleted(path)
@@ -165,7 +165,7 @@ class ChangingLogs:
         self.changes.append(f"{copy.name}: copied from {path.name}")
         yield
 
-    def _moved(self, old: Path, new: Path) -> None:
+    def _rename_file(self, old: Path, new: Path) -> None:
         old.rename(new)
         self._held[new] = self._held.pop(old)
         self.changes.append(f"{old.name} -> {new.name}")
@@ -193,13 +193,13 @@ class ChangingLogs:
                     self._export(path)
                     own.append(path)
                 case 2 if path.suffix == ".csv" and not path.name.startswith("moved"):
-                    self._cut_short(path)
+                    self._truncate(path)
                 case 3 if path.suffix == ".csv":
-                    yield from self._compressed(path)
+                    yield from self._compress_file(path)
                     own.append(path.with_name(f"{path.name}.gz"))
                 case _:
                     new = path.with_name(f"moved-{path.name}")
-                    self._moved(path, new)
+                    self._rename_file(path, new)
                     own.append(new)
             yield
 
@@ -214,7 +214,7 @@ class ChangingLogs:
         self._held[path] = list(numbers)
         self.changes.append(f"{path.name}: {numbers}, whole")
 
-    def _cut_short(self, path: Path) -> None:
+    def _truncate(self, path: Path) -> None:
         size = self._rng.randint(0, path.stat().st_size)
         os.truncate(path, size)
         left = path.read_bytes()[len(HEADER) :]

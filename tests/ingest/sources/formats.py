@@ -45,7 +45,7 @@ READERS: dict[str, Callable[[int], Reader]] = {
 }
 
 
-def opened(path: Path | str, chunk_rows: int = 100) -> Source:
+def open_source(path: Path | str, chunk_rows: int = 100) -> Source:
     """The files of a path, by the reader of their suffix."""
     suffix = str(path).rpartition("/")[2].partition(".")[2]
     return files(path, READERS[suffix](chunk_rows))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, Any
 
-from tests.worker.streams import consistent
+from tests.worker.streams import assert_chunk_consistent
 from trilith.ingest.sources.files import find_files
 
 if TYPE_CHECKING:
@@ -42,12 +42,12 @@ def read(source: Source, begin: int = 0) -> list[EventChunk]:
     (partition,) = source.partitions()
     chunks = list(source.read(partition, begin))
     for chunk in chunks:
-        consistent(chunk)
+        assert_chunk_consistent(chunk)
     assert all(a.span.end == b.span.begin for a, b in itertools.pairwise(chunks))
     return chunks
 
 
-def flat(chunks: list[EventChunk]) -> tuple[list[tuple[int, Row]], list[RejectedRecord]]:
+def flatten_chunks(chunks: list[EventChunk]) -> tuple[list[tuple[int, Row]], list[RejectedRecord]]:
     rows: list[tuple[int, Row]] = [
         (offset, row)
         for chunk in chunks
@@ -56,17 +56,17 @@ def flat(chunks: list[EventChunk]) -> tuple[list[tuple[int, Row]], list[Rejected
     return rows, [rejected for chunk in chunks for rejected in chunk.rejected]
 
 
-def verdicts(source: Source) -> tuple[list[list[str]], list[tuple[int, str]]]:
+def rows_and_rejections(source: Source) -> tuple[list[list[str]], list[tuple[int, str]]]:
     rows = [list(row.values()) for c in read(source) for row in c.columns.to_pylist()]
     return rows, [(r.offset, r.reason) for c in read(source) for r in c.rejected]
 
 
-def everything(source: Source, begin: int = 0) -> list[EventChunk]:
+def read_all_chunks(source: Source, begin: int = 0) -> list[EventChunk]:
     chunks = [c for p in source.partitions() for c in source.read(p, begin)]
     for chunk in chunks:
-        consistent(chunk)
+        assert_chunk_consistent(chunk)
     return chunks
 
 
 def rows(source: Source, begin: int = 0) -> list[dict[str, object]]:
-    return [row for chunk in everything(source, begin) for row in chunk.columns.to_pylist()]
+    return [row for chunk in read_all_chunks(source, begin) for row in chunk.columns.to_pylist()]

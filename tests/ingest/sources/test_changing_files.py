@@ -13,12 +13,12 @@ import pyarrow.feather as feather
 import pyarrow.parquet as pq
 import pytest
 
-from tests.ingest.sources.formats import READERS, opened, write
-from tests.ingest.sources.reading import files, flat, read
+from tests.ingest.sources.formats import READERS, open_source, write
+from tests.ingest.sources.reading import files, flatten_chunks, read
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.last_line import LastLines
+from trilith.ingest.sources.last_line import LastLinePolicy
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -48,7 +48,7 @@ def write_long(path: Path) -> None:
         path.write_bytes(gzip.compress(data, 1) if path.suffix == ".gz" else data)
 
 
-def cut(path: Path) -> None:
+def truncate_file(path: Path) -> None:
     os.truncate(path, 1_000)
 
 
@@ -72,14 +72,14 @@ def replace(path: Path) -> None:
     other.replace(path)
 
 
-@pytest.mark.parametrize("change", [cut, overwrite, rewrite])
+@pytest.mark.parametrize("change", [truncate_file, overwrite, rewrite])
 @pytest.mark.parametrize("name", ["csv", "csv.gz", "jsonl", "parquet", "arrow"])
 def test_file_modified_during_reading_raises_a_clear_error(
     name: str, change: Callable[[Path], None], tmp_path: Path
 ) -> None:
     path = tmp_path / f"x.{name}"
     write_long(path)
-    reading = opened(path, 1_000).read(path.name, 0)
+    reading = open_source(path, 1_000).read(path.name, 0)
     seen = next(reading).span.end
     change(path)
     with pytest.raises(SourceError, match="another process") as caught:  # noqa: PT012
@@ -96,7 +96,7 @@ def test_a_file_that_is_deleted_or_replaced_is_read_as_it_was_opened(
 ) -> None:
     path = tmp_path / f"x.{name}"
     write_long(path)
-    reading = opened(path, 1_000).read(path.name, 0)
+    reading = open_source(path, 1_000).read(path.name, 0)
     next(reading)
     change(path)
     *_, last = reading
@@ -106,7 +106,7 @@ def test_a_file_that_is_deleted_or_replaced_is_read_as_it_was_opened(
 def test_records_that_are_appended_while_a_log_is_read_are_read(tmp_path: Path) -> None:
     path = tmp_path / "x.csv"
     write_long(path)
-    reading = opened(path, 1_000).read(path.name, 0)
+    reading = open_source(path, 1_000).read(path.name, 0)
     next(reading)
     with path.open("a") as file:
         file.write("x\n" * 1_000)
@@ -128,47 +128,47 @@ def test_complete_last_line_without_a_newline_is_read(
     path = tmp_path / f"x.{name}"
     pack = gzip.compress if name.endswith("gz") else bytes
     path.write_bytes(pack(head + whole))
-    source = opened(path, 100)
-    assert len(flat(read(source))[0]) == 2
+    source = open_source(path, 100)
+    assert len(flatten_chunks(read(source))[0]) == 2
     assert read(source, 2) == []
     path.write_bytes(pack(head + half))
-    rows, rejected = flat(read(source))
+    rows, rejected = flatten_chunks(read(source))
     assert (len(rows), rejected) == (1, [])
     path.write_bytes(pack(head + whole + b"\n"))
-    assert [offset for offset, _ in flat(read(source, 1))[0]] == [1]
+    assert [offset for offset, _ in flatten_chunks(read(source, 1))[0]] == [1]
 
 
 def test_last_line_waits_for_its_newline_while_the_file_is_written(tmp_path: Path) -> None:
     path = tmp_path / "x.csv"
-    source = files(_created(path), DelimitedReader())
+    source = files(_touch(path), DelimitedReader())
     with path.open("w") as file:
         file.write("a,b\n1,2\n3,4")
         file.flush()
-        assert len(flat(read(source))[0]) == 1
+        assert len(flatten_chunks(read(source))[0]) == 1
         assert read(source, 2) == []  # it was whole when it was read, and is longer now
         file.write("5\n")
         file.flush()
-        assert [row for _, row in flat(read(source, 1))[0]] == [{"a": "3", "b": "45"}]
+        assert [row for _, row in flatten_chunks(read(source, 1))[0]] == [{"a": "3", "b": "45"}]
 
 
 def test_incomplete_last_json_line_is_held_back(tmp_path: Path) -> None:
-    path = _created(tmp_path / "x.jsonl")
+    path = _touch(tmp_path / "x.jsonl")
     path.write_text('{"a": 1}\n{"a": ')
-    assert len(flat(read(files(path, JsonLinesReader())))[0]) == 1
+    assert len(flatten_chunks(read(files(path, JsonLinesReader())))[0]) == 1
 
 
 @pytest.mark.parametrize("name", READERS)
 def test_permission_error_names_the_file(name: str, tmp_path: Path) -> None:
     path = tmp_path / f"x.{name}"
     write(path, 10)
-    source = opened(path, 100)
+    source = open_source(path, 100)
     path.unlink()
     path.mkdir()  # root may read anything but a folder
     with pytest.raises(SourceError, match=f"cannot open .*{name}"):
         read(source)
 
 
-def _created(path: Path) -> Path:
+def _touch(path: Path) -> Path:
     path.touch()
     return path
 
@@ -177,10 +177,12 @@ def _created(path: Path) -> Path:
 def test_partial_last_line_is_reported_or_rejected_if_the_file_is_final(
     name: str, half: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    path = _created(tmp_path / f"x.{name}")
+    path = _touch(tmp_path / f"x.{name}")
     path.write_text(half)
     reader = DelimitedReader if name == "csv" else JsonLinesReader
-    assert flat(read(files(path, reader())))[1] == []
+    assert flatten_chunks(read(files(path, reader())))[1] == []
     assert "ends with an incomplete record, which will be read once" in caplog.text
-    rows, rejected = flat(read(files(path, reader(last_lines=LastLines(are_final=True)))))
+    rows, rejected = flatten_chunks(
+        read(files(path, reader(last_lines=LastLinePolicy(are_final=True))))
+    )
     assert ([offset for offset, _ in rows], [record.offset for record in rejected]) == ([0], [1])

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.ingest.sources.changing_logs import ChangingLogs
-from tests.more import more
+from tests.more import extra_cases
 from tests.seeds import seed_of
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
-from trilith.ingest.stream.events import recognise
+from trilith.ingest.stream.events import match_partitions
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamReader
 
@@ -44,7 +44,7 @@ class Learner:
             DelimitedReader(select=COLUMNS, chunk_rows=self.chunk),
             lambda: find_files(str(self.folder)),
         )
-        recognise(source, self.positions)
+        match_partitions(source, self.positions)
         reader = StreamReader(
             source, EventTimeSpec("ts", "s"), columns=COLUMNS, batch_size=self.chunk
         )
@@ -58,7 +58,8 @@ class Learner:
 
 
 @pytest.mark.parametrize(
-    ("records", "lives"), [(5, 15), (40, 12), (3_000, 3), *more([(5, 40), (40, 30), (3_000, 6)])]
+    ("records", "lives"),
+    [(5, 15), (40, 12), (3_000, 3), *extra_cases([(5, 40), (40, 30), (3_000, 6)])],
 )
 def test_readable_records_are_trained_on_once(tmp_path: Path, records: int, lives: int) -> None:
     seed = seed_of()

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.ingest.sources.reading import files, flat, read, verdicts
+from tests.ingest.sources.reading import files, flatten_chunks, read, rows_and_rejections
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_text import DelimitedFormat
@@ -41,7 +41,7 @@ def test_every_kind_of_bad_csv_record_is_reported_and_the_rest_are_kept(tmp_path
         b",\r\n"
         b"11,eleven"  # no line end
     )
-    rows, rejected = verdicts(csv_of(tmp_path, data))
+    rows, rejected = rows_and_rejections(csv_of(tmp_path, data))
     assert rows == [["1", "one"], ["6", 'si"x'], ["", ""], ["11", "eleven"]]
     assert rejected == [
         (1, "fewer than 2 fields"),
@@ -65,19 +65,21 @@ def test_bad_line_does_not_affect_its_neighbors(tmp_path: Path, lines: list[str]
     records = [line for line in clean if line not in {"", "\r"}]
     (tmp_path / "x.csv").write_bytes("\n".join([*clean, "good,good", ""]).encode())
     file_format = DelimitedFormat(columns=["a", "b"], header=False)
-    rows, rejected = flat(read(files(tmp_path / "x.csv", DelimitedReader(file_format))))
+    rows, rejected = flatten_chunks(read(files(tmp_path / "x.csv", DelimitedReader(file_format))))
     assert rows[-1][1] == {"a": "good", "b": "good"}
     assert len(rows) + len(rejected) == len(records) + 1
     for i, record in enumerate(records):
         (tmp_path / "one.csv").write_bytes(f"{record}\n".encode())
-        alone, _ = flat(read(files(tmp_path / "one.csv", DelimitedReader(file_format))))
+        alone, _ = flatten_chunks(read(files(tmp_path / "one.csv", DelimitedReader(file_format))))
         here = [row for offset, row in rows if offset == i]
         assert here == [row for _, row in alone]
 
 
 def test_unclosed_quote_rejects_only_its_line(tmp_path: Path) -> None:
     data = b'a,b\n1,"x\ny"\n2,"z\n3,w\n4,v\n'
-    rows, rejected = verdicts(csv_of(tmp_path, data, DelimitedFormat(newlines_in_values=True)))
+    rows, rejected = rows_and_rejections(
+        csv_of(tmp_path, data, DelimitedFormat(newlines_in_values=True))
+    )
     assert rows == [["1", "x\ny"], ["3", "w"], ["4", "v"]]
     assert rejected == [(1, "quote that is never closed")]
 
@@ -91,7 +93,7 @@ def test_huge_lines_are_rejected_without_being_buffered(
         b"a,b\n1,2\n" + huge + b",1\n3,4\n" + huge + b"\n5,6\n" + b"y" * 300 + b",1\n7,8\n" + huge
     )
     file_format = DelimitedFormat(max_record_bytes=200, newlines_in_values=newlines_in_values)
-    rows, rejected = verdicts(csv_of(tmp_path, data, file_format))
+    rows, rejected = rows_and_rejections(csv_of(tmp_path, data, file_format))
     assert rows == [["1", "2"], ["3", "4"], ["5", "6"], ["7", "8"]]
     assert rejected == [(i, "longer than 200 bytes") for i in (1, 3, 5, 7)]
     assert all(
@@ -141,7 +143,7 @@ def test_other_encodings_are_decoded(tmp_path: Path, written: str, said: str) ->
     word = "表" if written == "shift-jis" else "é"
     long = word * 999
     text = f"a,b\n{word},2\n" + f"{long},y\n" * 2_500  # several blocks
-    rows, rejected = verdicts(
+    rows, rejected = rows_and_rejections(
         csv_of(tmp_path, text.encode(written), DelimitedFormat(encoding=said))
     )
     assert rejected == []
@@ -152,19 +154,19 @@ def test_other_encodings_are_decoded(tmp_path: Path, written: str, said: str) ->
 def test_lone_utf_16_surrogate_rejects_its_record(tmp_path: Path) -> None:
     text = "a,b\n1,2\nx\ud83d,3\n4,5\n"
     data = b"\xff\xfe" + text.encode("utf-16-le", "surrogatepass")
-    rows, rejected = verdicts(csv_of(tmp_path, data))
+    rows, rejected = rows_and_rejections(csv_of(tmp_path, data))
     assert rows == [["1", "2"], ["4", "5"]]
     assert [offset for offset, _ in rejected] == [1]
 
 
 def test_lines_may_end_with_carriage_returns_alone(tmp_path: Path) -> None:
-    rows, rejected = verdicts(csv_of(tmp_path, b"a,b\r1,2\r3,4\r"))
+    rows, rejected = rows_and_rejections(csv_of(tmp_path, b"a,b\r1,2\r3,4\r"))
     assert (rows, rejected) == ([["1", "2"], ["3", "4"]], [])
 
 
 def test_ambiguous_separator_in_the_data_is_never_used_as_the_delimiter(tmp_path: Path) -> None:
     file_format = DelimitedFormat("::", columns=["a", "b"], header=False, quote=None)
-    rows, rejected = verdicts(csv_of(tmp_path, b"1::2\n1\x1f2\n", file_format))
+    rows, rejected = rows_and_rejections(csv_of(tmp_path, b"1::2\n1\x1f2\n", file_format))
     assert rows == [["1", "2"]]
     assert rejected == [(1, "unit separator in the data")]
 

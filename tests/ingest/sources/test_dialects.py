@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.ingest.sources.reading import files, flat, read
+from tests.ingest.sources.reading import files, flatten_chunks, read
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_text import DelimitedFormat
 from trilith.ingest.sources.files import find_files
@@ -42,7 +42,7 @@ def csv_of(tmp_path: Path, text: str | bytes) -> Path:
 )
 def test_dialect_is_detected_from_the_selected_columns(tmp_path: Path, text: str) -> None:
     source = files(csv_of(tmp_path, text), DelimitedReader(select=NAMES, chunk_rows=2))
-    rows, rejected = flat(read(source))
+    rows, rejected = flatten_chunks(read(source))
     assert [tuple(row.values()) for _, row in rows] == ROWS
     assert ([offset for offset, _ in rows], rejected) == ([0, 1, 2], [])
 
@@ -66,7 +66,7 @@ def test_backslash_escapes_a_quote_only_if_the_record_parses_no_other_way(
     tmp_path: Path, written: str, value: str
 ) -> None:
     path = csv_of(tmp_path, f"at,item,clicked\n1,{written},0\n2,Vase,1\n")
-    rows, rejected = flat(read(files(path, DelimitedReader())))
+    rows, rejected = flatten_chunks(read(files(path, DelimitedReader())))
     assert [tuple(row.values()) for _, row in rows] == [("1", value, "0"), ("2", "Vase", "1")]
     assert not rejected
 
@@ -85,15 +85,17 @@ def test_repeated_header_is_skipped(tmp_path: Path, header: bool) -> None:
 
 def test_record_containing_a_missing_column_name_is_not_treated_as_a_header(tmp_path: Path) -> None:
     path = csv_of(tmp_path, "at,user\n1,price\n2,item\n")
-    rows, _ = flat(read(files(path, DelimitedReader(select=["at", "price", "item"]))))
+    rows, _ = flatten_chunks(read(files(path, DelimitedReader(select=["at", "price", "item"]))))
     assert [row for _, row in rows] == [{"at": a, "price": None, "item": None} for a in "12"]
 
 
 def test_delimiter_is_detected_without_a_job_if_every_line_has_it(tmp_path: Path) -> None:
     path = csv_of(tmp_path, "at;user\n1;u1\n")
-    assert flat(read(files(path, DelimitedReader())))[0] == [(0, {"at": "1", "user": "u1"})]
+    assert flatten_chunks(read(files(path, DelimitedReader())))[0] == [
+        (0, {"at": "1", "user": "u1"})
+    ]
     path = csv_of(tmp_path, "at;user\n1\n")
-    assert flat(read(files(path, DelimitedReader())))[0] == [(0, {"at;user": "1"})]
+    assert flatten_chunks(read(files(path, DelimitedReader())))[0] == [(0, {"at;user": "1"})]
 
 
 def test_quoted_newline_is_kept_and_a_stray_quote_rejects_only_its_line(
@@ -104,7 +106,7 @@ def test_quoted_newline_is_kept_and_a_stray_quote_rejects_only_its_line(
         'a,b\n1,"two\nlines"\n2,12" lamp\n3,"x"\n4,"""a\nb"",\nc"\n5,"never\n6,"y"\n7,"5\\" lamp"\n8,z\n',
     )
     reader = DelimitedReader(DelimitedFormat(newlines_in_values=True))
-    rows, rejected = flat(read(files(path, reader)))
+    rows, rejected = flatten_chunks(read(files(path, reader)))
     assert [(offset, row["a"], row["b"]) for offset, row in rows] == [
         (0, "1", "two\nlines"),
         (1, "2", '12" lamp'),
@@ -119,7 +121,7 @@ def test_quoted_newline_is_kept_and_a_stray_quote_rejects_only_its_line(
 
 def test_spaces_after_header_delimiters_are_also_stripped_from_values(tmp_path: Path) -> None:
     path = csv_of(tmp_path, 'at, user\n1, "u1, u2"\n2,u3\n')
-    rows, _ = flat(read(files(path, DelimitedReader())))
+    rows, _ = flatten_chunks(read(files(path, DelimitedReader())))
     assert [row for _, row in rows] == [{"at": "1", "user": "u1, u2"}, {"at": "2", "user": "u3"}]
 
 

@@ -15,8 +15,8 @@ from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.stored_columns import names_within
-from trilith.ingest.sources.text_members import with_members
+from trilith.ingest.sources.stored_columns import nested_column_names
+from trilith.ingest.sources.text_members import with_json_members
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -75,7 +75,7 @@ def test_members_of_a_json_object_in_a_csv_field_can_be_selected(kept: Any, tmp_
         csv.writer(file).writerows(
             [["id", "sent"], *([i, sent and kept(sent)] for i, sent in enumerate(SENT))]
         )
-    reader = with_members(lambda select: DelimitedReader(select=select), list(EXPECTED))
+    reader = with_json_members(lambda select: DelimitedReader(select=select), list(EXPECTED))
     assert read(reader, path) == EXPECTED
 
 
@@ -102,8 +102,10 @@ def test_entries_in_columnar_files_keep_their_types(column: Any, tmp_path: Path)
         assert read(reader(select=list(EXPECTED)), tmp_path / name) == EXPECTED
     [batch] = table.to_batches()
     # What the first rows lack may turn up later.
-    assert {*EXPECTED, "sent.coupon"} <= set(names_within(batch, ["sent.coupon", "id.coupon"]))
-    assert "id.coupon" not in names_within(batch, ["id.coupon"])
+    assert {*EXPECTED, "sent.coupon"} <= set(
+        nested_column_names(batch, ["sent.coupon", "id.coupon"])
+    )
+    assert "id.coupon" not in nested_column_names(batch, ["id.coupon"])
 
 
 def test_key_and_value_members_of_entries_are_still_read_as_lists(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.ingest.sources.fast_json import LEAST_BYTES, plain_columns
+from trilith.ingest.sources.fast_json import LEAST_BYTES, try_fast_parse
 from trilith.ingest.sources.json_records import ObjectParser
 from trilith.ps.stream import Span
 
@@ -56,32 +56,32 @@ LINES = [
 ]
 
 
-def ours(data: bytes) -> pa.RecordBatch:
+def parse_with_trilith(data: bytes) -> pa.RecordBatch:
     lines = data.split(b"\n")[:-1]
     span = Span("p", 0, len(lines))
     return ObjectParser(SCHEMA.names).parse(span, np.arange(len(lines)), lines).columns
 
 
-def is_taken(*lines: bytes) -> bool:
+def is_parsed_by_arrow(*lines: bytes) -> bool:
     """Whether Arrow reads them; then as ours does."""
     data = b"\n".join([*lines, b""])
-    found = plain_columns(data, SCHEMA)
+    found = try_fast_parse(data, SCHEMA)
     if found is not None:
-        wanted = ours(data)
+        wanted = parse_with_trilith(data)
         assert found.schema == wanted.schema, lines
         assert repr(found.to_pydict()) == repr(wanted.to_pydict()), lines
     return found is not None
 
 
 def test_fast_parser_matches_or_falls_back_on_an_unusual_line() -> None:
-    taken = [is_taken(USUAL, line, USUAL) for line in LINES]
-    assert is_taken(USUAL)
+    taken = [is_parsed_by_arrow(USUAL, line, USUAL) for line in LINES]
+    assert is_parsed_by_arrow(USUAL)
     assert 40 < sum(taken) < len(LINES) / 2
 
 
 def test_chunk_of_one_unusual_line_gets_the_types_of_its_own_values() -> None:
-    assert not any(is_taken(line) for line in LINES)
-    assert not is_taken(USUAL.replace(b"0.5", b"2"))
+    assert not any(is_parsed_by_arrow(line) for line in LINES)
+    assert not is_parsed_by_arrow(USUAL.replace(b"0.5", b"2"))
 
 
 def test_fast_parser_matches_or_falls_back_on_a_corrupt_line() -> None:
@@ -94,7 +94,7 @@ def test_fast_parser_matches_or_falls_back_on_a_corrupt_line() -> None:
             line[at : at + rng.randint(0, 2)] = rng.choices(
                 b'{}[]",:\\ \n\t-.e01', k=rng.randint(0, 2)
             )
-        taken += is_taken(USUAL, bytes(line), USUAL)
+        taken += is_parsed_by_arrow(USUAL, bytes(line), USUAL)
     assert taken > 300
 
 
@@ -102,7 +102,7 @@ def test_floats_are_parsed_bit_identically() -> None:
     rng = np.random.default_rng(1)
     numbers = rng.normal(size=3_000) * 10.0 ** rng.integers(-320, 14, 3_000)
     spelled = (b'{"x": %.*e}' % (digits % 25, x) for digits, x in enumerate(np.abs(numbers)))
-    assert is_taken(USUAL, *spelled)
+    assert is_parsed_by_arrow(USUAL, *spelled)
 
 
 @pytest.mark.parametrize(

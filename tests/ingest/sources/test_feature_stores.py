@@ -14,16 +14,16 @@ import pytest
 
 from tests.cluster.fleet.local.operated import result
 from tests.e2e.jobs import write_job
-from tests.more import more
+from tests.more import extra_cases
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.columnar import ParquetReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
-from trilith.ingest.stream.events import recognise
+from trilith.ingest.stream.events import match_partitions
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -79,10 +79,10 @@ def plan_of(folder: Path, path: Path, order_by: str | None = None, **changes: An
         "event_time": {"column": "event_timestamp"},
         "label": {"column": "click"},
     }
-    return resolve(load_job(write_job(folder, **{**keys, **changes})))
+    return resolve_plan(load_job(write_job(folder, **{**keys, **changes})))
 
 
-def learned(plan: Any) -> dict[str, Any]:
+def run_job(plan: Any) -> dict[str, Any]:
     with LocalRun(plan, clock=ManualClock(), serve=False) as run:
         return result(run, run.run())
 
@@ -142,19 +142,19 @@ def offline_store(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def of_one_file(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     folder = tmp_path_factory.mktemp("plain")
     pq.write_table(stats(0, 200), folder / "stats.parquet")
-    found = learned(plan_of(folder, folder / "stats.parquet"))
+    found = run_job(plan_of(folder, folder / "stats.parquet"))
     assert found["examples"] == 200
     return found
 
 
 @pytest.mark.system
 @pytest.mark.parametrize(
-    ("write", "order_by"), [(feast, None), *more([(databricks, "event_timestamp")])]
+    ("write", "order_by"), [(feast, None), *extra_cases([(databricks, "event_timestamp")])]
 )
 def test_delta_table_trains_the_same_model_as_a_single_file(
     tmp_path: Path, of_one_file: dict[str, Any], write: Any, order_by: str | None
 ) -> None:
-    assert learned(plan_of(tmp_path, write(tmp_path / "stats"), order_by)) == of_one_file
+    assert run_job(plan_of(tmp_path, write(tmp_path / "stats"), order_by)) == of_one_file
 
 
 @pytest.mark.system
@@ -162,7 +162,7 @@ def test_sagemaker_offline_store_trains_like_a_single_file(
     tmp_path: Path, of_one_file: dict[str, Any], offline_store: Path
 ) -> None:
     # A digest also says where the stream stands, and the deleted entity has a place in it.
-    assert learned(plan_of(tmp_path, offline_store)) == {**of_one_file, "digest": ANY}
+    assert run_job(plan_of(tmp_path, offline_store)) == {**of_one_file, "digest": ANY}
     marked = [*FEATURES, {"name": "is_deleted", "kind": "categorical"}]
     assert keys_read(plan_of(tmp_path, offline_store, features=marked))[:2] == [999, 1_000]
 
@@ -171,9 +171,9 @@ def test_sagemaker_offline_store_trains_like_a_single_file(
 def test_next_run_trains_on_appended_rows(tmp_path: Path) -> None:
     delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
     table = feast(tmp_path / "stats")
-    assert learned(plan_of(tmp_path, table, store={"url": "store"}))["examples"] == 200
+    assert run_job(plan_of(tmp_path, table, store={"url": "store"}))["examples"] == 200
     delta.write_deltalake(str(table), stats(200, 250), mode="append")
-    assert learned(plan_of(tmp_path, table, store={"url": "store"}))["examples"] == 250
+    assert run_job(plan_of(tmp_path, table, store={"url": "store"}))["examples"] == 250
 
 
 def test_unknown_struct_member_is_rejected(tmp_path: Path, offline_store: Path) -> None:
@@ -194,7 +194,7 @@ def test_moved_table_is_read_from_its_new_location(tmp_path: Path) -> None:
     shutil.rmtree(written)
     for earlier in (before, apart):
         moved = plan_of(tmp_path, tmp_path / "copy")
-        assert recognise(moved.source, earlier.source.partitions()) == []
+        assert match_partitions(moved.source, earlier.source.partitions()) == []
         assert moved.source.partitions() == earlier.source.partitions()
         assert keys_read(moved) == keys
 
@@ -207,7 +207,7 @@ def test_job_that_read_the_data_folder_as_plain_files_can_resume(
 ) -> None:
     plain = FileSource(find_files(str(offline_store)), ParquetReader()).partitions()
     source = plan_of(tmp_path, offline_store).source
-    assert recognise(source, plain) == []
+    assert match_partitions(source, plain) == []
     assert {*source.partitions()} < {*plain}
     monkeypatch.setitem(sys.modules, "pyiceberg.table.metadata", None)
     assert len(keys_read(plan_of(tmp_path, offline_store))) == 251

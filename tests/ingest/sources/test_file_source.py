@@ -14,9 +14,9 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.columnar import ParquetReader
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.file_source import FileSource, natural_key
-from trilith.ingest.sources.files import find_files, would_find
+from trilith.ingest.sources.files import find_files, would_include
 from trilith.ingest.sources.fingerprint import HEAD_BYTES
-from trilith.ps.stream import title_of
+from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 def source(folder: Path, known: Collection[str] = ()) -> FileSource:
     """The folder as a later run finds it. known: the names that runs before have left."""
     found = FileSource(find_files(str(folder)), DelimitedReader())
-    found.recognise(known)
+    found.match_partitions(known)
     return found
 
 
@@ -48,7 +48,7 @@ def day(tmp_path: Path) -> Path:
 
 def test_a_log_keeps_its_name_when_it_is_renamed_moved_or_compressed(day: Path) -> None:
     [name] = source(day).partitions()
-    assert title_of(name) == "day.csv"
+    assert display_name(name) == "day.csv"
     (day / "old").mkdir()
     (day / "day.csv").rename(day / "old" / "day.csv.1")
     assert source(day, [name]).partitions() == [name]
@@ -78,7 +78,7 @@ def test_known_partition_names_override_generated_ones(day: Path) -> None:
     write(day / "day.csv", 0, 150)
     found = FileSource(find_files(str(day)), DelimitedReader())
     assert found.partitions() != [name]
-    found.recognise([name])
+    found.match_partitions([name])
     assert found.partitions() == [name]
 
 
@@ -86,10 +86,10 @@ def test_replaced_log_is_a_new_partition_and_is_reported(day: Path) -> None:
     [old] = source(day).partitions()
     write(day / "day.csv", 500, 700)
     found = FileSource(find_files(str(day)), DelimitedReader())
-    [note] = found.recognise([old])
+    [note] = found.match_partitions([old])
     assert "different records than before" in note
     [new] = found.partitions()
-    assert (new != old, title_of(new)) == (True, "day.csv")
+    assert (new != old, display_name(new)) == (True, "day.csv")
     assert values(found, new) == [str(i) for i in range(500, 700)]
 
 
@@ -105,8 +105,8 @@ def test_rotated_log_and_its_successor_are_separate_partitions(day: Path) -> Non
 def test_duplicate_file_is_skipped_and_reported(day: Path) -> None:
     (day / "day.csv.gz").write_bytes(gzip.compress((day / "day.csv").read_bytes()))
     found = FileSource(find_files(str(day)), DelimitedReader())
-    assert [title_of(name) for name in found.partitions()] == ["day.csv"]
-    [note] = found.recognise(())
+    assert [display_name(name) for name in found.partitions()] == ["day.csv"]
+    [note] = found.match_partitions(())
     assert "is a copy of" in note
 
 
@@ -134,8 +134,8 @@ def test_empty_file_is_skipped_and_reported(day: Path) -> None:
     (day / "empty.csv").touch()
     write(day / "header.csv", 0, 0)
     found = FileSource(find_files(str(day)), DelimitedReader())
-    assert [title_of(name) for name in found.partitions()] == ["day.csv"]
-    notes = found.recognise(())
+    assert [display_name(name) for name in found.partitions()] == ["day.csv"]
+    notes = found.match_partitions(())
     assert len(notes) == 2
     assert all("holds no records" in note for note in notes)
 
@@ -145,15 +145,15 @@ def test_a_note_is_returned_once_however_often_files_are_matched(day: Path) -> N
     found = FileSource(find_files(str(day)), DelimitedReader())
     known = found.partitions()
     found.resume({}, 0)
-    assert len(found.recognise(known)) == 1
+    assert len(found.match_partitions(known)) == 1
     found.resume({}, 0)
-    assert found.recognise(known) == []
+    assert found.match_partitions(known) == []
 
 
 def test_a_parquet_file_with_only_a_schema_is_skipped_silently(tmp_path: Path) -> None:
     pq.write_table(pa.table({"user": pa.array([], pa.string())}), tmp_path / "empty.parquet")
     found = FileSource(find_files(str(tmp_path)), ParquetReader())
-    assert (found.partitions(), found.recognise(())) == ([], [])
+    assert (found.partitions(), found.match_partitions(())) == ([], [])
 
 
 def test_legacy_partition_name_maps_to_the_file_of_that_name(day: Path) -> None:
@@ -183,7 +183,7 @@ def test_parquet_files_with_the_same_prefix_are_distinguished_by_their_end(tmp_p
     assert len({name.partition("@")[2] for name in names}) == 2
     (tmp_path / "b.parquet").rename(tmp_path / "c.parquet")
     again = FileSource(find_files(str(tmp_path)), ParquetReader())
-    again.recognise(names)
+    again.match_partitions(names)
     assert again.partitions() == names
 
 
@@ -209,7 +209,7 @@ def test_would_find_predicts_matches_before_the_files_exist(tmp_path: Path, url:
     names = ["data/bad.csv", "data/_bad.csv", "data/store/blocks/x", "bad.csv", "data/a.csv"]
     files = [tmp_path / name for name in names]
     (tmp_path / "data").mkdir()
-    reported = {str(file) for file in files if would_find(str(tmp_path / url), file)}
+    reported = {str(file) for file in files if would_include(str(tmp_path / url), file)}
     for file in files:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.touch()

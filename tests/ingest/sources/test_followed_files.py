@@ -12,7 +12,7 @@ import fsspec
 import pytest
 
 from tests.ingest.sources.changing_logs import ChangingLogs
-from tests.more import more
+from tests.more import extra_cases
 from tests.ps.store.s3_server import BUCKET, s3_server
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
@@ -21,7 +21,7 @@ from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.files import ListingError, find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
 from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.stream.events import recognise
+from trilith.ingest.stream.events import match_partitions
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamReader
 
@@ -53,7 +53,7 @@ class Follower:
     def follow(self) -> None:
         source = FollowedFiles(self.reader, partial(find_files, str(self.folder)), self._pause)
         while not self.is_over:
-            recognise(source, self.positions)
+            match_partitions(source, self.positions)
             names = source.partitions()
             reader = StreamReader(
                 source,
@@ -74,7 +74,9 @@ class Follower:
         self.is_over = not self.change()
 
 
-@pytest.mark.parametrize(("records", "steps"), [(3, 50), (40, 50), *more([(3, 150), (40, 150)])])
+@pytest.mark.parametrize(
+    ("records", "steps"), [(3, 50), (40, 50), *extra_cases([(3, 150), (40, 150)])]
+)
 def test_readable_records_are_trained_on_once(tmp_path: Path, records: int, steps: int) -> None:
     seed = seed_of()
     print(f"seed {seed}")
@@ -140,7 +142,7 @@ def test_object_store_is_polled_once_a_second_for_new_and_grown_objects(
     requested = listings["store"]
     put("day-1.csv", "1", "2")
     put("day-2.csv", "3")
-    assert next(chunks).is_quiet
+    assert next(chunks).is_idle_marker
     assert source.partitions() == [first]
     assert listings["store"] == requested
     clock.advance_s(1)
@@ -179,14 +181,14 @@ def test_line_is_read_only_once_it_is_terminated(tmp_path: Path) -> None:
     (name,) = source.partitions()
     chunks = source.read(name, 0)
     assert next(chunks).columns.to_pylist() == [{"id": 1}]
-    assert next(chunks).is_quiet
+    assert next(chunks).is_idle_marker
     with log.open("a") as file:
         file.write('{"id": 2')
         file.flush()
-        assert next(chunks).is_quiet
+        assert next(chunks).is_idle_marker
         file.write("3}\n")
     assert next(chunks).columns.to_pylist() == [{"id": 23}]
-    assert next(chunks).is_quiet
+    assert next(chunks).is_idle_marker
 
 
 def test_reopened_file_resumes_at_the_requested_offset(tmp_path: Path) -> None:
@@ -195,7 +197,7 @@ def test_reopened_file_resumes_at_the_requested_offset(tmp_path: Path) -> None:
     source = FollowedFiles(DelimitedReader(select=["id"]), partial(find_files, str(tmp_path)))
     (name,) = source.partitions()
     chunks = source.read(name, 0)
-    while not next(chunks).is_quiet:
+    while not next(chunks).is_idle_marker:
         pass
     with log.open("a") as file:
         file.write("10000\n10001\n")
@@ -229,7 +231,7 @@ def test_renamed_file_keeps_its_name_even_if_listed_before_recognition(
     for other in (2, 3):
         filesystem.pipe_file(f"{folder}/other-{other}.csv", b"id\n%d\n" % other)
         clock.advance_s(60)
-        recognise(source, [name])
+        match_partitions(source, [name])
         assert name in source.partitions()
         assert len(source.partitions()) == other
 
@@ -242,14 +244,14 @@ def test_assigned_partition_name_is_stable_after_reading_a_deleted_file(tmp_path
     old.unlink()
     log.write_text("id\n2\n")
     [name] = source.partitions()
-    recognise(source, [gone, name])
+    match_partitions(source, [gone, name])
     with log.open("a") as file:
         file.write("3\n")
     with pytest.raises(SourceError, match="is gone"):
         next(source.read(gone, 0))
     assert source.partitions() == [name]
     (tmp_path / "new.csv").write_text("id\n4\n")
-    recognise(source, [gone, name])
+    match_partitions(source, [gone, name])
     assert source.partitions()[0] == name
 
 

@@ -14,15 +14,15 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.ingest.sources.formats import READERS, compressed, opened, write
-from tests.ingest.sources.reading import files, flat, read
-from tests.worker.streams import consistent
+from tests.ingest.sources.formats import READERS, compressed, open_source, write
+from tests.ingest.sources.reading import files, flatten_chunks, read
+from tests.worker.streams import assert_chunk_consistent
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.missing_columns import missing_columns
+from trilith.ingest.sources.missing_columns import find_missing_columns
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,13 +31,13 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk, Source
 
 
-def ending_in(path: Path, error: str) -> Callable[[Source], list[EventChunk]]:
+def read_until_error(path: Path, error: str) -> Callable[[Source], list[EventChunk]]:
     def run(source: Source) -> list[EventChunk]:
         chunks: list[EventChunk] = []
         with pytest.raises(SourceError, match=error):
             chunks.extend(source.read(path.name, 0))
         for chunk in chunks:
-            consistent(chunk)
+            assert_chunk_consistent(chunk)
         return chunks
 
     return run
@@ -54,10 +54,10 @@ def test_reading_from_an_offset_returns_the_tail_of_a_full_read(
 ) -> None:
     path = tmp_path / f"{n}.{name}"
     write(path, n)
-    rows, rejected = flat(read(opened(path, 100)))
+    rows, rejected = flatten_chunks(read(open_source(path, 100)))
     begin = min(begin, n)
-    chunks = read(opened(path, chunk_rows), begin)
-    assert flat(chunks) == (
+    chunks = read(open_source(path, chunk_rows), begin)
+    assert flatten_chunks(chunks) == (
         [row for row in rows if row[0] >= begin],
         [r for r in rejected if r.offset >= begin],
     )
@@ -72,13 +72,13 @@ def test_a_position_beyond_the_end_is_an_error(name: str, tmp_path: Path) -> Non
     path = tmp_path / f"x.{name}"
     write(path, 10)
     with pytest.raises(SourceError, match="truncated to 10 records"):
-        read(opened(path, 4), 11)
+        read(open_source(path, 4), 11)
 
 
 @pytest.mark.parametrize("name", READERS)
 def test_a_missing_file_is_an_error(name: str, tmp_path: Path) -> None:
     with pytest.raises(SourceError, match="no such file or folder"):
-        opened(tmp_path / f"x.{name}", 4)
+        open_source(tmp_path / f"x.{name}", 4)
 
 
 @pytest.mark.parametrize("name", READERS)
@@ -86,16 +86,16 @@ def test_an_empty_file_has_no_records(name: str, tmp_path: Path) -> None:
     path = tmp_path / f"x.{name}"
     for data in (b"", compressed(path, b"")):
         path.write_bytes(data)
-        assert read(opened(path, 4)) == []
+        assert read(open_source(path, 4)) == []
         with pytest.raises(SourceError, match="truncated to 0 records"):
-            read(opened(path, 4), 1)
+            read(open_source(path, 4), 1)
 
 
 @pytest.mark.parametrize("name", READERS)
 def test_a_file_with_a_header_only_has_no_records(name: str, tmp_path: Path) -> None:
     path = tmp_path / f"x.{name}"
     write(path, 0)
-    assert read(opened(path, 4)) == []
+    assert read(open_source(path, 4)) == []
 
 
 @pytest.mark.parametrize("name", ["csv.gz", "csv.zst", "jsonl.gz"])
@@ -106,7 +106,7 @@ def test_records_before_a_truncation_are_read(name: str, tmp_path: Path) -> None
     head = [] if "jsonl" in name else ["a"]
     whole = compressed(path, "\n".join([*head, *lines, ""]).encode())
     path.write_bytes(whole[: len(whole) // 2])
-    chunks = ending_in(path, "truncated or damaged from here on")(opened(path, 1_000))
+    chunks = read_until_error(path, "truncated or damaged from here on")(open_source(path, 1_000))
     found = [int(str(a)) for chunk in chunks for a in chunk.columns["a"].to_pylist()]
     assert len(found) > 10_000
     assert found == numbers[: len(found)]
@@ -117,13 +117,13 @@ def test_a_truncated_columnar_file_is_an_error(name: str, tmp_path: Path) -> Non
     path = tmp_path / f"x.{name}"
     write(path, 1_000)
     path.write_bytes(path.read_bytes()[:-100])
-    assert ending_in(path, "damaged or incomplete")(opened(path, 100)) == []
+    assert read_until_error(path, "damaged or incomplete")(open_source(path, 100)) == []
 
 
 def test_compression_that_does_not_match_the_extension_is_an_error(tmp_path: Path) -> None:
     path = tmp_path / "x.csv.gz"
     path.write_text("a,b\n1,2\n")
-    assert ending_in(path, "damaged")(files(path, DelimitedReader())) == []
+    assert read_until_error(path, "damaged")(files(path, DelimitedReader())) == []
 
 
 def test_a_folder_or_a_glob_is_one_partition_per_file(tmp_path: Path) -> None:
@@ -145,8 +145,10 @@ def test_other_file_systems_are_read(tmp_path: Path) -> None:
     write(tmp_path / "x.arrow", 10)
     for name in ("csv", "parquet", "arrow"):
         memory.pipe(f"/formats/x.{name}", (tmp_path / f"x.{name}").read_bytes())
-        source = opened(f"memory://formats/x.{name}", 4)
-        assert flat(read(source)) == flat(read(opened(tmp_path / f"x.{name}", 4)))
+        source = open_source(f"memory://formats/x.{name}", 4)
+        assert flatten_chunks(read(source)) == flatten_chunks(
+            read(open_source(tmp_path / f"x.{name}", 4))
+        )
     with pytest.raises(SourceSpecError, match="nope"):
         files("nope://x", DelimitedReader())
 
@@ -205,8 +207,8 @@ def test_columns_missing_from_all_files_are_detected_before_reading(
         write(tmp_path / f"{i}.{name}", n)
     (tmp_path / f"2.{name}").write_bytes(b"\xff\x00" * 10)
     found = find_files(str(tmp_path))
-    assert missing_columns(found, READERS[name](100), ["a", "b"])[0] == []
-    missing, known = missing_columns(found, READERS[name](100), ["a", "z"])
+    assert find_missing_columns(found, READERS[name](100), ["a", "b"])[0] == []
+    missing, known = find_missing_columns(found, READERS[name](100), ["a", "z"])
     assert missing == ["z"]
     assert {"a", "b"} <= set(known)
 
@@ -216,7 +218,7 @@ def test_json_member_is_searched_for_in_all_lines(tmp_path: Path) -> None:
     (tmp_path / "1.jsonl").write_text("\n".join(lines))
     (tmp_path / "2.jsonl").write_text("\n".join([*lines, json.dumps({"später": 1})]))
     wanted = ["a", "u.id", "später", "nowhere", "u.nothing"]
-    missing, _ = missing_columns(find_files(str(tmp_path)), JsonLinesReader(), wanted)
+    missing, _ = find_missing_columns(find_files(str(tmp_path)), JsonLinesReader(), wanted)
     assert missing == ["nowhere", "u.nothing"]
 
 
@@ -257,7 +259,7 @@ def test_binary_file_with_the_wrong_extension_is_reported_with_its_format(
     write(tmp_path / f"a.{kind}", 5)
     (tmp_path / f"a.{kind}").rename(tmp_path / f"b.{suffix}")
     with pytest.raises(SourceError, match=advice):
-        read(opened(tmp_path / f"b.{suffix}"))
+        read(open_source(tmp_path / f"b.{suffix}"))
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "arrow"])
@@ -270,7 +272,10 @@ def test_duplicate_column_is_allowed_if_it_is_not_read(tmp_path: Path, suffix: s
     else:
         feather.write_feather(table, str(path))
     reader = ParquetReader if suffix == "parquet" else ArrowReader
-    assert flat(read(files(path, reader(select=["a"]))))[0] == [(0, {"a": 1}), (1, {"a": 2})]
+    assert flatten_chunks(read(files(path, reader(select=["a"]))))[0] == [
+        (0, {"a": 1}),
+        (1, {"a": 2}),
+    ]
     for select in (["a", "b"], None):
         with pytest.raises(SourceError, match="has duplicate column names: b"):
             read(files(path, reader(select=select)))

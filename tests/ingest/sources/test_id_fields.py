@@ -6,17 +6,17 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from tests.more import more
+from tests.more import extra_cases
 from tests.seeds import seed_of
-from trilith.ingest.arrow import concatenated
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.sources import delimited_text
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_format import DelimitedFormat
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.id_fields import IdColumns
 from trilith.ingest.stream.events import row_text
-from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
-from trilith.model.fids import column_fids, identity_of
+from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
+from trilith.model.fids import column_fids, value_identity
 
 NAMES = ["a", "b", "unused", "c", "label", "time"]
 USUAL = [
@@ -67,9 +67,9 @@ def random_file(rng):
     )
 
 
-def described(chunks, ids):
+def training_view(chunks, ids):
     """Return all that training can see of the chunks, also after it joins them."""
-    whole = concatenated([chunk.columns for chunk in chunks])
+    whole = concat_batches([chunk.columns for chunk in chunks])
     return [
         (chunk.span, chunk.offsets.tolist(), chunk.rejected, chunk.skipped) for chunk in chunks
     ], [
@@ -85,7 +85,7 @@ def described(chunks, ids):
     ]
 
 
-@pytest.mark.parametrize("run", [0, *more(range(1, 20))])
+@pytest.mark.parametrize("run", [0, *extra_cases(range(1, 20))])
 def test_id_fields_give_the_same_ids_as_strings(tmp_path, monkeypatch, run):
     monkeypatch.setattr(delimited_text, "_LEAST_FOR_IDS", 1)
     print("seed", seed := seed_of(run))
@@ -94,13 +94,13 @@ def test_id_fields_give_the_same_ids_as_strings(tmp_path, monkeypatch, run):
         data, file_format = random_file(rng)
         (path := tmp_path / f"{number}.csv").write_bytes(data)
         [file] = find_files(str(path))
-        missing = rng.choice([USUAL_MISSING, MissingTexts(("-1", "0", "a b", "true"))])
+        missing = rng.choice([USUAL_MISSING, MissingStrings(("-1", "0", "a b", "true"))])
         ids = IdColumns(frozenset(["a", "b", "c", "absent"]), missing)
         select = rng.sample([*sorted(ids.names), "label", "time"], 6)
         options = {"select": select, "chunk_rows": rng.choice([3, 8, 70])}
         plain = list(DelimitedReader(file_format, **options).read(file, 0))
         direct = list(DelimitedReader(file_format, **options, ids=ids).read(file, 0))
-        assert described(direct, ids) == described(plain, ids)
+        assert training_view(direct, ids) == training_view(plain, ids)
         kinds += [pa.int64() in chunk.columns.schema.types for chunk in direct[1:]]
     assert 0.3 < np.mean(kinds) < 0.9
 
@@ -123,5 +123,5 @@ def test_plain_lines_need_no_full_parser(quote, line_end):
     data = "".join(f"{at},{quote}{text}{quote}{line_end}" for at, text in enumerate(values))
     ids = IdColumns(frozenset(["id"]), USUAL_MISSING)
     columns = ids.parse(data.encode(), len(values), ",", '"', ["at", "id"], ["id", "at"])
-    assert columns["id"].to_pylist() == [identity_of(text) for text in values]
+    assert columns["id"].to_pylist() == [value_identity(text) for text in values]
     assert columns["at"].to_pylist() == [str(at) for at in range(len(values))]

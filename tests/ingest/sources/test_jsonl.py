@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.ingest.sources.reading import files, flat, read
+from tests.ingest.sources.reading import files, flatten_chunks, read
 from trilith.ingest.sources.jsonl import JsonLinesReader
 
 if TYPE_CHECKING:
@@ -159,8 +159,10 @@ def test_values_do_not_depend_on_chunk_boundaries(
     tmp_path: Path, records: list[dict[str, object]], chunk_rows: int
 ) -> None:
     names = ["a", "b", "c.a"]
-    whole, rejected = flat(read(jsonl_of(tmp_path, *records, select=names)))
-    parts, _ = flat(read(jsonl_of(tmp_path, *records, select=names, chunk_rows=chunk_rows)))
+    whole, rejected = flatten_chunks(read(jsonl_of(tmp_path, *records, select=names)))
+    parts, _ = flatten_chunks(
+        read(jsonl_of(tmp_path, *records, select=names, chunk_rows=chunk_rows))
+    )
     assert rejected == []
     assert len(whole) == len(records)
     for (_, first), (_, other) in zip(whole, parts, strict=True):

@@ -29,7 +29,7 @@ from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 
 CLICKS = pa.table({"at": [1, 2, 3], "user": ["a", "b", "c"], "day": [date(2026, 3, 2)] * 3})
 
@@ -136,7 +136,7 @@ def test_job_that_read_the_folder_as_plain_files_can_resume(tmp_path: Path) -> N
     [file] = tmp_path.glob("*.parquet")
     plain = FileSource(find_files(str(file)), ParquetReader()).partitions()
     source = source_of(tmp_path, "at")
-    assert source.recognise(plain) == []
+    assert source.match_partitions(plain) == []
     assert source.partitions() == plain
     delta.write_deltalake(str(tmp_path), CLICKS, mode="append")
     delta.DeltaTable(str(tmp_path)).optimize.compact()
@@ -183,7 +183,7 @@ def test_table_cannot_be_followed(tmp_path: Path) -> None:
     with pytest.raises(
         JobFileError, match=r"source\.follow: a Delta or Iceberg table is read as it is"
     ):
-        resolve(job)
+        resolve_plan(job)
 
 
 def test_columns_are_mapped_inside_structs_lists_and_maps(tmp_path: Path) -> None:
@@ -257,7 +257,7 @@ def read_by_job(path: object, **keys: Any) -> list[Any]:
     source = {"format": "parquet", "path": str(path), **keys}
     features = [{"name": "user", "kind": "categorical"}]
     text = job_text(source=source, label={"column": "at"}, features=features, event_time=None)
-    return sorted(row["at"] for row in rows(resolve(parse_job(text, file="job.yaml")).source))
+    return sorted(row["at"] for row in rows(resolve_plan(parse_job(text, file="job.yaml")).source))
 
 
 def test_the_catalog_or_a_named_file_decides_which_version_is_current(
@@ -355,7 +355,7 @@ def test_data_files_are_read_with_the_storage_settings_of_the_catalog(
     with load_catalog("shop", **settings, **iceberg._FSSPEC) as catalog:
         catalog.create_namespace("d")
         catalog.create_table("d.clicks", schema=CLICKS.schema).append(CLICKS)
-    load, loaded = iceberg._load, []
+    load, loaded = iceberg._load_from_catalog, []
 
     def vend(*arguments):
         loaded.append(table := load(*arguments))
@@ -363,7 +363,7 @@ def test_data_files_are_read_with_the_storage_settings_of_the_catalog(
             table.io.properties["s3.session-token"] = len(loaded)
         return table
 
-    monkeypatch.setattr(iceberg, "_load", vend)
+    monkeypatch.setattr(iceberg, "_load_from_catalog", vend)
     table = iceberg.open_in_catalog("d.clicks", {"name": "shop", **settings})
     clock = ManualClock(3_600_000_000)
     assert column(TableSource(table, ["at"]), "at") == [1, 2, 3]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 import pytest
 
-from tests.ingest.sources.reading import files, flat, read
+from tests.ingest.sources.reading import files, flatten_chunks, read
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_text import DelimitedFormat
@@ -22,7 +22,7 @@ def prices(tmp_path: Path, texts: list[str], marks: NumberSeparators | None = No
     path.write_text("price;note\n" + "".join(f"{text};1.299,50\n" for text in texts))
     numbers = NumberNormalizer(["price"], marks or NumberSeparators())
     source = files(path, DelimitedReader(DelimitedFormat(";"), numbers=numbers))
-    rows, rejected = flat(read(source))
+    rows, rejected = flatten_chunks(read(source))
     assert not rejected
     assert {row["note"] for _, row in rows} == {"1.299,50"}
     return [row["price"] for _, row in rows]

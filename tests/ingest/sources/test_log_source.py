@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 import pytest
 
-from tests.ingest.log.chunks import numbers, until_quiet
+from tests.ingest.log.chunks import numbers, read_until_idle
 from tests.ingest.log.logs import SMALL, numbered, writer
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.log import local_writers
@@ -34,7 +34,7 @@ def test_small_appends_are_read_together_and_large_ones_in_parts(tmp_path: Path)
     assert numbers(chunks) == list(range(100))
     for begin in (1, 29, 31, 99, 100):
         assert numbers(source.read(partition, begin), begin) == list(range(begin, 100))
-    assert source.records(partition) == 100
+    assert source.count_records(partition) == 100
     with pytest.raises(CutShortError, match="truncated to 100 records"):
         list(source.read(partition, 101))
 
@@ -45,16 +45,16 @@ def test_live_source_continues_as_the_log_grows(tmp_path: Path) -> None:
         source = LogSource(tmp_path)
         assert source.is_live
         chunks = source.read(source.partitions()[0], 1)
-        assert until_quiet(chunks) == [1, 2]
-        assert until_quiet(chunks) == []
+        assert read_until_idle(chunks) == [1, 2]
+        assert read_until_idle(chunks) == []
         for n in range(3, 200):  # over several segments
             log.append(numbered(n))
-        assert until_quiet(chunks) == list(range(3, 200))
+        assert read_until_idle(chunks) == list(range(3, 200))
 
 
 def test_wait_returns_when_a_record_arrives(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
-        local_writers.closed(log.identity)  # as if another process wrote it
+        local_writers.unregister_writer(log.identity)  # as if another process wrote it
         pauses: list[float] = []
 
         def pause(seconds: float) -> None:
@@ -64,38 +64,38 @@ def test_wait_returns_when_a_record_arrives(tmp_path: Path) -> None:
 
         source = LogSource(tmp_path, pause=pause)
         chunks = source.read(source.partitions()[0], 0)
-        until_quiet(chunks)
+        read_until_idle(chunks)
         source.wait(1.0)
         assert len(pauses) == 5
 
 
 def test_an_idle_log_is_polled_less_often_until_it_grows(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
-        local_writers.closed(log.identity)
+        local_writers.unregister_writer(log.identity)
         pauses: list[float] = []
         source = LogSource(tmp_path, pause=pauses.append)
         chunks = source.read(source.partitions()[0], 0)
-        until_quiet(chunks)
+        read_until_idle(chunks)
         for _ in range(3):
             source.wait(1.0)
         assert (pauses[0], pauses[-1], sum(pauses)) == (0.002, 0.02, pytest.approx(3.0))
         log.append(numbered(0))
         source.wait(1.0)
-        until_quiet(chunks)
+        read_until_idle(chunks)
         source.wait(0.01)
         assert pauses[-1] == 0.002
 
 
 def test_a_writer_of_this_process_wakes_its_readers_until_it_closes(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
-        with local_writers.listening([log.identity, "another log"]) as grown:
+        with local_writers.subscribe_to_appends([log.identity, "another log"]) as grown:
             assert grown is None
-        with local_writers.listening([log.identity]) as grown:
+        with local_writers.subscribe_to_appends([log.identity]) as grown:
             log.write_heartbeat()
             assert not grown.is_set()
             log.append(numbered(0))
             assert grown.is_set()
-    with local_writers.listening([log.identity]) as grown:
+    with local_writers.subscribe_to_appends([log.identity]) as grown:
         assert grown is None
 
 
@@ -104,7 +104,7 @@ def test_closed_reader_does_not_end_a_wait_early(tmp_path: Path) -> None:
         pauses: list[float] = []
         source = LogSource(tmp_path, pause=pauses.append)
         chunks = source.read(source.partitions()[0], 0)
-        until_quiet(chunks)
+        read_until_idle(chunks)
         log.append(numbered(0))
         source.wait(0.1)
         assert pauses == []
@@ -119,10 +119,10 @@ def test_unwritten_log_can_be_followed_but_not_read(tmp_path: Path) -> None:
     source = LogSource(tmp_path / "clicks")
     [partition] = source.partitions()
     chunks = source.read(partition, 0)
-    assert until_quiet(chunks) == []
+    assert read_until_idle(chunks) == []
     with writer(tmp_path / "clicks") as log:
         log.append(numbered(0))
-    assert until_quiet(chunks) == [0]
+    assert read_until_idle(chunks) == [0]
 
 
 def test_requested_columns_are_returned_whatever_was_appended(tmp_path: Path) -> None:
@@ -144,13 +144,13 @@ def test_partition_keeps_its_name_and_offsets_after_retention(
         [old] = LogSource(tmp_path, follow=False).partitions()
         for n in range(100, 400):
             log.append(numbered(n))
-    first = LogReader(tmp_path).first
+    first = LogReader(tmp_path).first_offset
     assert first > 100
     source = LogSource(tmp_path, follow=False)
     [new] = source.partitions()
     assert new == f"{old}+{first}"
     assert numbers(source.read(new, 0)) == list(range(first, 400))
-    source.recognise([old])
+    source.match_partitions([old])
     assert source.partitions() == [old]
     assert numbers(source.read(old, first), first) == list(range(first, 400))
     with pytest.raises(SourceError, match=rf"starts at record {first}; .*on_lost: skip"):
@@ -166,9 +166,9 @@ def test_partition_can_start_at_the_current_end_of_the_log(tmp_path: Path) -> No
         log.append(numbered(0, 10))
         source = LogSource(tmp_path, begin="end")
         chunks = source.read(source.partitions()[0], 0)
-        assert until_quiet(chunks) == []
+        assert read_until_idle(chunks) == []
         log.append(numbered(10))
-        assert until_quiet(chunks) == [10]
+        assert read_until_idle(chunks) == [10]
 
 
 def test_a_new_log_under_an_old_name_is_another_partition(tmp_path: Path) -> None:
@@ -177,7 +177,7 @@ def test_a_new_log_under_an_old_name_is_another_partition(tmp_path: Path) -> Non
     (tmp_path / "one").rename(tmp_path / "two")
     writer(tmp_path / "one").close()
     source = LogSource(tmp_path / "one")
-    source.recognise([old])
+    source.match_partitions([old])
     assert source.partitions() != [old]
     with pytest.raises(SourceError, match="no longer holds this log"):
         next(source.read(old, 0))

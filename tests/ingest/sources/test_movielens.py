@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from tests.ingest.sources.published_data import data_file
-from tests.ingest.sources.reading import everything, rows
+from tests.ingest.sources.reading import read_all_chunks, rows
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
 
@@ -66,23 +66,23 @@ def test_a_folder_of_several_rating_files_is_rejected(tmp_path: Path) -> None:
 
 def test_real_movielens_1m_data_is_read() -> None:
     source = open_movielens(data_file("movielens-1m-half/ratings.dat.gz"))
-    chunks = everything(source)
+    chunks = read_all_chunks(source)
     table = pa.Table.from_batches([chunk.columns for chunk in chunks])
     assert table.num_rows == 487_650
     times = np.array(table["timestamp"].to_pylist(), np.int64)
     assert (np.diff(times) >= 0).all()
     assert table["gender"].null_count == 0
     assert table["genres"].null_count == 0
-    (tail,) = everything(source, 487_000)
+    (tail,) = read_all_chunks(source, 487_000)
     assert tail.columns.equals(table.slice(487_000).combine_chunks().to_batches()[0])
 
 
 def test_real_movielens_100k_data_is_read() -> None:
-    chunks = everything(open_movielens(data_file("movielens-100k/ml-100k.inter.gz")))
+    chunks = read_all_chunks(open_movielens(data_file("movielens-100k/ml-100k.inter.gz")))
     assert sum(chunk.columns.num_rows for chunk in chunks) == 100_000
     assert all(chunk.columns["occupation"].null_count == 0 for chunk in chunks)
 
 
 def test_real_movietweetings_data_is_read() -> None:
-    chunks = everything(open_movietweetings(data_file("movietweetings/ratings.dat.gz")))
+    chunks = read_all_chunks(open_movietweetings(data_file("movietweetings/ratings.dat.gz")))
     assert sum(chunk.columns.num_rows for chunk in chunks) == 141_695

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.ingest.sources.reading import files, flat, read
+from tests.ingest.sources.reading import files, flatten_chunks, read
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
 from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.object_lines import ObjectLines, json_records
+from trilith.ingest.sources.object_lines import ObjectLines, iter_json_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -54,7 +54,7 @@ def test_missing_newlines_are_inserted_between_objects(
 ) -> None:
     text = LAYOUTS[layout](records).encode()
     blocks = (text[at : at + block_bytes] for at in range(0, len(text), block_bytes))
-    lines = b"".join(ObjectLines(1 << 20).lines(blocks)).split(b"\n")
+    lines = b"".join(ObjectLines(1 << 20).to_json_lines(blocks)).split(b"\n")
     assert [json.loads(line) for line in lines if line.strip()] == records
 
 
@@ -68,7 +68,7 @@ def test_record_offset_does_not_depend_on_object_layout(
     path.write_bytes(gzip.compress(text) if suffix.endswith("gz") else text)
     source = files(path, JsonLinesReader(select=["id", "text"], chunk_rows=3))
     for begin in range(len(RECORDS) + 1):
-        rows, rejected = flat(read(source, begin))
+        rows, rejected = flatten_chunks(read(source, begin))
         assert rows == [(r["id"], {"id": r["id"], "text": r["text"]}) for r in RECORDS[begin:]]
         assert not rejected
 
@@ -79,7 +79,7 @@ def test_unclosed_object_is_the_only_one_rejected(tmp_path: Path) -> None:
     texts[20] = '{"id": 20, "text": "x'
     path = tmp_path / "x.json"
     path.write_text("".join(texts))
-    rows, rejected = flat(read(files(path, JsonLinesReader(select=["id"]))))
+    rows, rejected = flatten_chunks(read(files(path, JsonLinesReader(select=["id"]))))
     assert [row["id"] for _, row in rows] == [i for i in range(30) if i not in (3, 20)]
     assert [(record.offset, record.reason) for record in rejected] == [
         (3, "not JSON"),
@@ -91,7 +91,9 @@ def test_oversized_object_is_the_only_one_rejected(tmp_path: Path) -> None:
     path = tmp_path / "x.json"
     long = {"id": 1, "text": "x" * 3_000_000}
     path.write_text(json.dumps([{"id": 0}, long, {"id": 2}, {"id": 3}]))
-    rows, rejected = flat(read(files(path, JsonLinesReader(select=["id"], max_record_bytes=1_000))))
+    rows, rejected = flatten_chunks(
+        read(files(path, JsonLinesReader(select=["id"], max_record_bytes=1_000)))
+    )
     assert [row["id"] for _, row in rows] == [0, 2, 3]
     assert [(record.offset, record.reason) for record in rejected] == [
         (1, "longer than 1000 bytes")
@@ -104,7 +106,7 @@ def test_a_broken_first_line_does_not_change_how_others_are_read(
 ) -> None:
     path = tmp_path / "x.jsonl"
     path.write_text(first + '\n{"id": 1}\n{"id": 2}\n')
-    rows, rejected = flat(read(files(path, JsonLinesReader(select=["id"]))))
+    rows, rejected = flatten_chunks(read(files(path, JsonLinesReader(select=["id"]))))
     assert ([row["id"] for _, row in rows], [record.offset for record in rejected]) == ([1, 2], [0])
 
 
@@ -122,11 +124,11 @@ def test_objects_without_newlines_are_followed_as_they_are_appended(tmp_path: Pa
     chunks = source.read(partition, 0)
     seen = []
     for more in (': 2}{"id": 3}', "", '{"id": 4}'):
-        while not (chunk := next(chunks)).is_quiet:
+        while not (chunk := next(chunks)).is_idle_marker:
             seen += chunk.columns["id"].to_pylist()
         with path.open("a") as file:
             file.write(more)
-    while not (chunk := next(chunks)).is_quiet:
+    while not (chunk := next(chunks)).is_idle_marker:
         seen += chunk.columns["id"].to_pylist()
     assert seen == [0, 1, 2, 3, 4]
     chunks = source.read(partition, 3)
@@ -141,7 +143,7 @@ def test_streamed_records_are_emitted_as_soon_as_they_are_complete() -> None:
             taken.append(block)
             yield block
 
-    records = json_records(stream())
+    records = iter_json_records(stream())
     assert (next(records), len(taken)) == (b'{"id": 0}', 1)
     assert (next(records), len(taken)) == (b'{"id": 1}', 3)
     assert list(records) == [b"no"]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.ingest.sources.reading import files, read
-from trilith.ingest.arrow import where
+from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.jsonl import JsonLinesReader
@@ -56,7 +56,7 @@ def test_skipped_records_are_sorted_last(tmp_path: Path) -> None:
         def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
             for chunk in super().read(file, begin):
                 kept = chunk.offsets % 2 == 0
-                columns = where(chunk.columns, kept)
+                columns = filter_rows(chunk.columns, kept)
                 skipped = int((~kept).sum())
                 yield replace(chunk, offsets=chunk.offsets[kept], columns=columns, skipped=skipped)
 

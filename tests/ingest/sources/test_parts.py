@@ -12,7 +12,7 @@ from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.ordered import OrderedReader
 from trilith.ingest.sources.parts import FilePart
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.ps.stream import title_of
+from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -30,7 +30,7 @@ def source(
         find_files(str(folder)), OrderedReader(plain, "ts", TIME) if is_sorted else plain
     )
     found.resume(learned, newest_s * 1_000_000)
-    found.recognise(learned)
+    found.match_partitions(learned)
     return found
 
 
@@ -38,7 +38,7 @@ def write(folder: Path, times: Iterable[int]) -> None:
     (folder / "log.csv").write_text("ts,v\n" + "".join(f"{time},v{time}\n" for time in times))
 
 
-def left(found: FileSource, learned: Mapping[str, int]) -> list[list[int]]:
+def remaining_records(found: FileSource, learned: Mapping[str, int]) -> list[list[int]]:
     """What is left to learn, by partition."""
     return [
         [int(str(v)) for c in found.read(name, learned.get(name, 0)) for v in c.columns["ts"]]
@@ -51,10 +51,10 @@ def test_appended_records_are_sorted_separately_after_the_existing_ones(tmp_path
     [first] = source(tmp_path, {}).partitions()
     write(tmp_path, [30, 10, 20, 25, 5])
     killed = source(tmp_path, {first: 1})
-    assert left(killed, {first: 1}) == [[20, 30], [5, 25]]
-    assert [title_of(name) for name in killed.partitions()] == ["log.csv", "log.csv~3-5"]
+    assert remaining_records(killed, {first: 1}) == [[20, 30], [5, 25]]
+    assert [display_name(name) for name in killed.partitions()] == ["log.csv", "log.csv~3-5"]
     done = source(tmp_path, {first: 3})
-    assert left(done, {first: 3}) == [[5, 25]]
+    assert remaining_records(done, {first: 3}) == [[5, 25]]
 
 
 def test_a_file_that_grows_while_it_is_read_keeps_its_order(tmp_path: Path) -> None:
@@ -62,22 +62,22 @@ def test_a_file_that_grows_while_it_is_read_keeps_its_order(tmp_path: Path) -> N
     found = source(tmp_path, {})
     [name] = found.partitions()
     write(tmp_path, [30, 10, 20, 5])
-    assert left(found, {name: 1}) == [[20, 30]]
+    assert remaining_records(found, {name: 1}) == [[20, 30]]
 
 
 def test_legacy_whole_file_positions_resume_correctly(tmp_path: Path) -> None:
     """Versions before sorted all there was, and called the partition after the file."""
     write(tmp_path, [30, 10, 20])
     [name] = source(tmp_path, {}, is_sorted=False).partitions()
-    assert FilePart.named(name).is_whole
+    assert FilePart.from_name(name).is_whole_file
     was_killed = source(tmp_path, {name: 2}, newest_s=20)
-    assert left(was_killed, {name: 2}) == [[30]]
+    assert remaining_records(was_killed, {name: 2}) == [[30]]
     write(tmp_path, [30, 10, 20, 25, 5])
     was_done = source(tmp_path, {name: 3}, newest_s=30)
-    assert left(was_done, {}) == [[5, 25]]
+    assert remaining_records(was_done, {}) == [[5, 25]]
     # And again, with what was learned of both.
     learned = {name: 3, was_done.partitions()[0]: 1}
-    assert left(source(tmp_path, learned, newest_s=30), learned) == [[25]]
+    assert remaining_records(source(tmp_path, learned, newest_s=30), learned) == [[25]]
 
 
 @pytest.mark.parametrize("is_sorted", [True, False])
@@ -85,10 +85,12 @@ def test_order_by_can_be_added_or_removed_between_runs(tmp_path: Path, is_sorted
     write(tmp_path, [30, 10, 20])
     [name] = source(tmp_path, {}, is_sorted=is_sorted).partitions()
     learned = {name: 3}
-    assert left(source(tmp_path, learned, 30, is_sorted=not is_sorted), learned) == [[]]
+    assert remaining_records(source(tmp_path, learned, 30, is_sorted=not is_sorted), learned) == [
+        []
+    ]
     write(tmp_path, [30, 10, 20, 25, 5])
     found = source(tmp_path, learned, newest_s=30, is_sorted=not is_sorted)
-    assert [sorted(part) for part in left(found, learned)] == [[5, 25]]
+    assert [sorted(part) for part in remaining_records(found, learned)] == [[5, 25]]
     learned |= dict.fromkeys(found.partitions(), 2)
     write(tmp_path, [30, 10, 20, 25, 5, 1])
-    assert left(source(tmp_path, learned, 30, is_sorted=is_sorted), learned) == [[1]]
+    assert remaining_records(source(tmp_path, learned, 30, is_sorted=is_sorted), learned) == [[1]]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from tests.worker.streams import UNTIMED, ListSource, consistent
+from tests.worker.streams import UNTIMED, ListSource, assert_chunk_consistent
 from trilith.ingest.sources.passes import SourcePass, skips_in_pass
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.skip_ranges import drop_skipped
@@ -25,7 +25,7 @@ def test_each_pass_reads_the_same_records_under_its_own_partition_names() -> Non
             plain, twice = list(source.read(name, begin)), list(again.read(f"{name}#2", begin))
             assert len(plain) == len(twice)
             for first, other in zip(plain, twice, strict=True):
-                consistent(other)
+                assert_chunk_consistent(other)
                 assert other.span == replace(first.span, partition=f"{name}#2")
                 assert np.array_equal(other.offsets, first.offsets)
                 assert other.columns is first.columns or other.columns.equals(first.columns)

@@ -12,13 +12,13 @@ import pytest
 from tests.e2e.jobs import job_text
 from tests.ingest.sources.reading import files
 from tests.ray_cluster import add_head
-from trilith.cluster.fleet.ray.connect import connected
+from trilith.cluster.fleet.ray.connect import connect_to_cluster
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.sources import ray_data
 from trilith.ingest.sources.columnar import ParquetReader
 from trilith.ingest.sources.ray_data import RayDataParquetReader
 from trilith.job import parse_job
-from trilith.job.opening.reader import reader_of
+from trilith.job.opening.reader import make_reader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -57,7 +57,7 @@ def _connected() -> Iterator[None]:
     cluster = Cluster()
     try:
         add_head(cluster)
-        with connected(cluster.address):
+        with connect_to_cluster(cluster.address):
             yield
     finally:
         cluster.shutdown()
@@ -147,4 +147,4 @@ def test_a_job_file_chooses_the_reader(folder: Path) -> None:
             label={"column": "price"},
         )
         section: Any = parse_job(text, folder=folder).settings.source
-        assert type(reader_of(section, ["user"])) is kind
+        assert type(make_reader(section, ["user"])) is kind

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.worker.streams import consistent
+from tests.worker.streams import assert_chunk_consistent
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.ingest.kernels.draws import normal, uniform, zipf_rank
+from trilith.ingest.kernels.draws import hash_normal, hash_uniform, zipf_rank
 from trilith.ingest.sources.synthetic import (
     ClickStreamSpec,
     SyntheticClicks,
@@ -41,7 +41,7 @@ KINDS: dict[str, Callable[..., Source]] = {"narrow": narrow, "wide": wide}
 def table(source: Source, partition: str = "synthetic-0", begin: int = 0) -> pa.Table:
     chunks = list(source.read(partition, begin))
     for chunk in chunks:
-        consistent(chunk)
+        assert_chunk_consistent(chunk)
     return pa.Table.from_batches([chunk.columns for chunk in chunks])
 
 
@@ -148,8 +148,8 @@ def test_zipf_ranks_follow_the_zipf_distribution() -> None:
 
 def test_random_draws_have_the_expected_moments() -> None:
     bits = np.random.default_rng(1).integers(0, 2**64, 20_000, np.uint64)
-    z = np.array([normal(b) for b in bits])
-    u = np.array([uniform(b) for b in bits])
+    z = np.array([hash_normal(b) for b in bits])
+    u = np.array([hash_uniform(b) for b in bits])
     assert abs(z.mean()) < 0.03
     assert z.std() == pytest.approx(1.0, abs=0.03)
     assert u.min() >= 0.0

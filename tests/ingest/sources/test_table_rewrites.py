@@ -16,18 +16,18 @@ import pytest
 
 from tests.cluster.fleet.local.operated import result
 from tests.e2e.jobs import write_job
-from tests.more import more
+from tests.more import extra_cases
 from tests.seeds import seed_of
-from tests.worker.streams import consistent
+from tests.worker.streams import assert_chunk_consistent
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.ordered import OrderedReader
 from trilith.ingest.sources.tables.opening import open_table
-from trilith.ingest.sources.tables.row_values import among, row_hashes
+from trilith.ingest.sources.tables.row_values import multiset_match_mask, row_hashes
 from trilith.ingest.sources.tables.source import TableSource
 from trilith.job import load_job
-from trilith.job.opening.stream import passes
-from trilith.job.planner import resolve
+from trilith.job.opening.stream import iter_passes
+from trilith.job.planner import resolve_plan
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamRequest
 
@@ -150,13 +150,13 @@ class Runs:
         """Train on up to `most` records of each partition, and return their IDs."""
         coordinator, workers = self.open(), [self.open(), self.open()]
         coordinator.resume(self.positions, (BEGIN_S + max(self.trained, default=0)) * 1_000_000)
-        self.notes = coordinator.recognise(self.positions)
+        self.notes = coordinator.match_partitions(self.positions)
         found = []
         for number, name in enumerate(coordinator.partitions()):
             worker, begin = workers[number % 2], self.positions.get(name, 0)
             worker.resume(self.positions, None)
             for chunk in worker.read(name, begin):
-                consistent(chunk)
+                assert_chunk_consistent(chunk)
                 self.positions[name] = min(chunk.span.end, begin + most)
                 found += chunk.columns["id"].to_pylist()[: (chunk.offsets < begin + most).sum()]
         self.trained.update(found)
@@ -169,7 +169,7 @@ class Runs:
     [
         (Delta, 1),
         (Iceberg, 2),
-        *more((kind, seed) for kind in (Delta, Iceberg) for seed in range(3, 23)),
+        *extra_cases((kind, seed) for kind in (Delta, Iceberg) for seed in range(3, 23)),
     ],
 )
 def test_every_row_is_trained_on_once(tmp_path: Path, kind: Any, seed: int) -> None:
@@ -215,7 +215,7 @@ def trained_and_compacted(lake: Any, new: Any, *, timed: bool, most: int = 1_000
         (Delta, ["expire", "vacuum"], True),
         (Iceberg, ["expire"], False),
         (Iceberg, ["expire", "vacuum"], True),
-        *more([(Delta, ["vacuum"], True), (Iceberg, ["vacuum"], True)]),
+        *extra_cases([(Delta, ["vacuum"], True), (Iceberg, ["vacuum"], True)]),
     ],
 )
 def test_new_rows_are_found_after_maintenance(
@@ -317,7 +317,9 @@ def test_row_hashes_depend_on_values_and_not_on_physical_types() -> None:
         shifted = row_hashes(pa.record_batch({"x": pa.array(values * 2, other)})[len(values) :])
         assert hashes.tolist() == shifted.tolist(), first
         assert len({*hashes}) == len(values), first
-    found = among(np.array([7, 3, 7, 7, 5], np.uint64), np.array([7, 5, 7, 9], np.uint64))
+    found = multiset_match_mask(
+        np.array([7, 3, 7, 7, 5], np.uint64), np.array([7, 5, 7, 9], np.uint64)
+    )
     assert found.tolist() == [True, False, True, False, True]
 
 
@@ -337,8 +339,8 @@ def test_a_worker_learns_from_the_shards_which_rows_are_old(tmp_path: Path) -> N
     """On a cluster, a worker has its own source, which the coordinator never calls."""
     lake = Delta(tmp_path)
     runs = trained_and_compacted(lake, [30, 31], timed=True)
-    plan = resolve(load_job(job_of(tmp_path, lake)))
-    [(_, batches)] = passes(plan, StreamRequest(plan.source.partitions(), [runs.positions]))
+    plan = resolve_plan(load_job(job_of(tmp_path, lake)))
+    [(_, batches)] = iter_passes(plan, StreamRequest(plan.source.partitions(), [runs.positions]))
     times = [at for batch in batches for at in batch.columns["at"].to_pylist()]
     assert sorted(times) == [BEGIN_S + 30, BEGIN_S + 31]
 
@@ -346,14 +348,17 @@ def test_a_worker_learns_from_the_shards_which_rows_are_old(tmp_path: Path) -> N
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("keys", "each"),
-    [({}, 1), *more([({"train": {"passes": 2}}, 2), ({"train": {"workers": 2, "shards": 2}}, 1)])],
+    [
+        ({}, 1),
+        *extra_cases([({"train": {"passes": 2}}, 2), ({"train": {"workers": 2, "shards": 2}}, 1)]),
+    ],
 )
 def test_a_job_trains_only_on_the_new_rows(tmp_path: Path, keys: Any, each: int) -> None:
     lake = Delta(tmp_path, partitioned=True)
     job = job_of(tmp_path, lake, **keys)
 
     def examples() -> int:
-        with LocalRun(resolve(load_job(job)), clock=ManualClock(), serve=False) as run:
+        with LocalRun(resolve_plan(load_job(job)), clock=ManualClock(), serve=False) as run:
             return int(result(run, run.run())["examples"])
 
     lake.append(range(100))

@@ -15,7 +15,11 @@ from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader, note_of
+from trilith.ingest.sources.unrelated_files import (
+    DataFileFinder,
+    RelatedFilesReader,
+    attached_rename_warning,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -52,7 +56,7 @@ def test_unrelated_file_is_reported_once_and_skipped(
     (tmp_path / f"{place}{name}").write_bytes(STRANGERS[name])
     source = log_of(tmp_path, reader)
     assert [row["user"] for row in rows(source)] == [row["user"] for row in rows(source)] == ["a"]
-    reported = [*source.recognise(()), *(record.getMessage() for record in caplog.records)]
+    reported = [*source.match_partitions(()), *(record.getMessage() for record in caplog.records)]
     assert len(reported) == 1
     assert f"{place}{name} " in reported[0]
     assert "is skipped" in reported[0]
@@ -118,7 +122,7 @@ def test_renamed_column_is_reported_with_its_likely_name(
     note = f"day-2.csv has no column user; it has {other},"
     assert [note in record.getMessage() for record in caplog.records] == [True]
     heads = [next(source.preview(name)) for name in source.partitions()]
-    assert [note in (note_of(head) or "") for head in heads] == [False, True]
+    assert [note in (attached_rename_warning(head) or "") for head in heads] == [False, True]
 
 
 def test_uppercase_parquet_column_is_reported(

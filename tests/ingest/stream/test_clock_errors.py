@@ -10,8 +10,8 @@ import pytest
 
 from tests.worker.streams import TIMED, timed_source
 from trilith.base.clock import ManualClock
-from trilith.ingest.stream.event_times import TimeContext, timed
-from trilith.ingest.stream.events import NO_TIME, EventChunk, quiet_chunk, replaced
+from trilith.ingest.stream.event_times import TimeContext, timed_chunks
+from trilith.ingest.stream.events import NO_TIME, EventChunk, quiet_chunk, replace_bad_times
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import Span
 from trilith.worker.stream.reader import StreamReader
@@ -33,7 +33,7 @@ def log(records: int, step_s: int = 5, slate: int = 1) -> I64:
     return START + np.repeat(np.cumsum(steps).astype(np.int64), slate)
 
 
-def judged(
+def checked_times(
     times: I64,
     chunk: int = 8_192,
     *,
@@ -42,7 +42,7 @@ def judged(
     now_us: int = NOW,
     counter: Sequence[str] | None = None,
 ) -> I64:
-    """Return the times as timed() yields them. A live partition is quiet after each chunk."""
+    """Return the times as timed_chunks() yields them. A live partition is quiet after each chunk."""
 
     def read(offset: int) -> Iterator[EventChunk]:
         for at in range(offset, len(times), chunk):
@@ -54,11 +54,11 @@ def judged(
 
     context = TimeContext(lambda: now_us, lambda: times[:16])
     return np.concatenate(
-        [chunk.event_ts_us for chunk in timed(read, begin, TIMED, 30 * DAY, context)]
+        [chunk.event_ts_us for chunk in timed_chunks(read, begin, TIMED, 30 * DAY, context)]
     )
 
 
-def wrong(times: I64) -> list[int]:
+def invalid_time_rows(times: I64) -> list[int]:
     return [int(row) for row in np.flatnonzero(times < 0)]
 
 
@@ -73,11 +73,12 @@ def test_future_times_are_replaced_by_a_neighboring_time(
     true = log(600, step_s)
     times = true.copy()
     times[rows] += error
-    found = judged(times)
-    assert wrong(found) == rows
+    found = checked_times(times)
+    assert invalid_time_rows(found) == rows
     right = np.delete(np.arange(600), rows)
     assert (
-        replaced(found)[rows] == true[right[np.maximum(np.searchsorted(right, rows) - 1, 0)]]
+        replace_bad_times(found)[rows]
+        == true[right[np.maximum(np.searchsorted(right, rows) - 1, 0)]]
     ).all()
 
 
@@ -86,34 +87,36 @@ def test_clock_errors_of_any_size_and_sign_are_detected_from_any_position() -> N
     ahead = {5: 2 * HOUR, 1_200: 50 * YEAR, 1_201: 2 * HOUR, 1_500: 20 * DAY, 2_999: 2 * HOUR}
     times[list(ahead)] += list(ahead.values())
     times[[0, 1_499, *range(2_000, 2_020), *range(2_100, 2_120), 2_990]] -= 50 * YEAR
-    whole = judged(times)
-    assert wrong(whole) == list(ahead)
+    whole = checked_times(times)
+    assert invalid_time_rows(whole) == list(ahead)
     for chunk, begin in ((7, 1_201), (700, 0), (1_100, 1_500), (64, 2_999)):
-        assert (judged(times, chunk, begin=begin) == whole[begin:]).all()
+        assert (checked_times(times, chunk, begin=begin) == whole[begin:]).all()
 
 
 def test_last_slate_counts_as_a_single_timestamp() -> None:
     times = log(1_000, slate=20)
     times[-20:] += 2 * HOUR
-    assert wrong(judged(times)) == list(range(980, 1_000))
+    assert invalid_time_rows(checked_times(times)) == list(range(980, 1_000))
 
 
 @pytest.mark.parametrize("error", [2 * HOUR, 20 * DAY, 50 * YEAR])
 def test_a_live_record_that_arrives_alone_is_kept(error: int) -> None:
     times = log(80)
     times[60] += error
-    found = judged(times, 1, live=True)
-    assert wrong(found) == [60]
-    assert replaced(found)[60] == times[59]
+    found = checked_times(times, 1, live=True)
+    assert invalid_time_rows(found) == [60]
+    assert replace_bad_times(found)[60] == times[59]
 
 
 def test_the_wall_clock_decides_at_the_end_of_a_live_stream() -> None:
     times = log(100)
     times[90:] += 8 * HOUR
-    assert wrong(judged(times, 1, live=True, now_us=int(times[90]))) == []
-    assert wrong(judged(times, 1, live=True, now_us=int(times[89]))) == list(range(90, 100))
+    assert invalid_time_rows(checked_times(times, 1, live=True, now_us=int(times[90]))) == []
+    assert invalid_time_rows(checked_times(times, 1, live=True, now_us=int(times[89]))) == list(
+        range(90, 100)
+    )
     first = np.append(NOW + 2 * HOUR, NOW + np.arange(5))
-    assert judged(first, 1, live=True).tolist() == [NO_TIME, *first[1:]]
+    assert checked_times(first, 1, live=True).tolist() == [NO_TIME, *first[1:]]
 
 
 def test_file_with_only_a_future_record_is_not_trusted() -> None:
@@ -145,7 +148,7 @@ def ordinary_logs() -> dict[str, I64]:
 
 @pytest.mark.parametrize("name", ordinary_logs())
 def test_ordinary_logs_keep_all_their_times(name: str) -> None:
-    assert wrong(judged(ordinary_logs()[name])) == []
+    assert invalid_time_rows(checked_times(ordinary_logs()[name])) == []
 
 
 def test_count_only_records_are_compared_only_with_each_other() -> None:
@@ -153,10 +156,10 @@ def test_count_only_records_are_compared_only_with_each_other() -> None:
     times = log(2_000) - ~is_counter * DAY
     times[1_000] += 2 * HOUR
     counter = np.where(is_counter, "shown", "not").tolist()
-    assert wrong(judged(times, counter=counter)) == [1_000]
+    assert invalid_time_rows(checked_times(times, counter=counter)) == [1_000]
     # The joiner also passes on catalog updates and a feed's outside events at once.
     counter[500] = counter[1_500] = None
-    assert wrong(judged(times, counter=counter)) == [1_000]
+    assert invalid_time_rows(checked_times(times, counter=counter)) == [1_000]
 
 
 def reasons(values: list[int], unit: str) -> list[str]:

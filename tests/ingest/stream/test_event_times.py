@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.worker.streams import TIMED, UNTIMED, consistent, timed_source
+from tests.worker.streams import TIMED, UNTIMED, assert_chunk_consistent, timed_source
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.event_times import BEFORE_ALL, timed
+from trilith.ingest.stream.event_times import BEFORE_ALL, timed_chunks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,10 +30,10 @@ seeds = st.integers(0, 10**6)
 
 
 def read(source: ListSource, begin: int = 0, max_jump_us: int | None = JUMP) -> list[TimedChunk]:
-    return list(timed(lambda offset: source.read("p", offset), begin, TIMED, max_jump_us))
+    return list(timed_chunks(lambda offset: source.read("p", offset), begin, TIMED, max_jump_us))
 
 
-def disbelieved(
+def outlier_offsets(
     times: Sequence[int | None] | I64, chunks: list[int] | None = None, begin: int = 0
 ) -> set[int]:
     """The offsets of records whose time is not believed; none is lost."""
@@ -41,7 +41,7 @@ def disbelieved(
     found = read(timed_source({"p": listed}, chunks or [8_192]), begin)
     at = begin
     for timed_chunk in found:
-        consistent(timed_chunk.chunk)
+        assert_chunk_consistent(timed_chunk.chunk)
         assert timed_chunk.chunk.span.begin == at
         at = timed_chunk.chunk.span.end
         for time, offset in zip(
@@ -78,7 +78,7 @@ def test_outlier_times_are_detected_at_any_position(
         places = set(sorted(places)[:1])
     times = log_of(seed, records, skew_s=300)
     times[list(places)] += ABSURD
-    assert disbelieved(times) == places
+    assert outlier_offsets(times) == places
 
 
 @given(seed=seeds, begin=st.integers(0, 2_500), length=st.integers(1, 500), skew=st.integers(0, 60))
@@ -88,7 +88,7 @@ def test_bursts_of_outlier_times_are_detected(
 ) -> None:
     times = log_of(seed, begin + length + 1_024, skew)
     times[begin : begin + length] += ABSURD
-    assert disbelieved(times) == set(range(begin, begin + length))
+    assert outlier_offsets(times) == set(range(begin, begin + length))
 
 
 @given(seed=seeds, share=st.floats(0, 0.1))
@@ -99,7 +99,7 @@ def test_one_outlier_time_in_ten_is_detected(seed: int, share: float) -> None:
     # At the end a few of them would be a majority.
     absurd[-20:] = False
     times[absurd] += ABSURD
-    assert disbelieved(times) == set(np.flatnonzero(absurd).tolist())
+    assert outlier_offsets(times) == set(np.flatnonzero(absurd).tolist())
 
 
 @given(
@@ -114,14 +114,14 @@ def test_stream_continues_with_the_first_record_after_a_real_gap(
 ) -> None:
     times = log_of(seed, before + after, skew_s=300)
     times[before:] += days * DAY
-    assert disbelieved(times) == set()
+    assert outlier_offsets(times) == set()
 
 
 @given(seed=seeds, records=st.integers(64, 3_000), years=st.integers(1, 20))
 @settings(max_examples=50)
 def test_unordered_partition_loses_nothing(seed: int, records: int, years: int) -> None:
     times = np.random.default_rng(seed).integers(0, years * 365, records) * DAY
-    assert disbelieved(times) == set()
+    assert outlier_offsets(times) == set()
 
 
 def test_every_time_is_accepted_without_a_limit() -> None:
@@ -180,7 +180,7 @@ def test_long_conflicting_runs_are_judged_independently_of_chunks_and_offset(
 ) -> None:
     times = [level + second for level, count in stretches for second in range(count)]
     begin = min(begin, len(times))
-    expected = {offset for offset in disbelieved(times, [10_000]) if offset >= begin}
+    expected = {offset for offset in outlier_offsets(times, [10_000]) if offset >= begin}
     found = read(timed_source({"p": times}, chunks), begin)
     assert offsets_without_time(found) == expected
 
@@ -191,12 +191,12 @@ def test_two_logs_in_the_wrong_order_keep_their_timestamps(
     seed: int, later: int, earlier: int
 ) -> None:
     times = [*(log_of(seed, later) + 90 * DAY), *log_of(seed, earlier)]
-    assert disbelieved(times) == set()
+    assert outlier_offsets(times) == set()
 
 
 def test_only_the_first_chunk_of_a_long_run_needs_lookahead() -> None:
     source = timed_source({"p": log_of(1, 5_000).tolist()}, [700])
-    stream = timed(lambda offset: source.read("p", offset), 0, TIMED, JUMP)
+    stream = timed_chunks(lambda offset: source.read("p", offset), 0, TIMED, JUMP)
     read_upto = []
     for _ in range(4):
         next(stream)
@@ -215,7 +215,7 @@ def test_sort_keys_never_decrease_and_invalid_times_take_the_previous_key() -> N
 
 def test_a_stream_without_times_keeps_its_order() -> None:
     source = timed_source({"p": [9, 8, 7, 6]}, [3])
-    found = list(timed(lambda offset: source.read("p", offset), 1, UNTIMED, JUMP))
+    found = list(timed_chunks(lambda offset: source.read("p", offset), 1, UNTIMED, JUMP))
     assert [timed_chunk.keys.tolist() for timed_chunk in found] == [[0, 0, 0]]
 
 
@@ -224,7 +224,7 @@ def test_records_read_before_an_error_are_delivered_first() -> None:
     source.breaks["p"] = 9
     found: list[TimedChunk] = []
     with pytest.raises(SourceError, match="p at record 9: torn"):
-        found.extend(timed(lambda offset: source.read("p", offset), 0, TIMED, JUMP))
+        found.extend(timed_chunks(lambda offset: source.read("p", offset), 0, TIMED, JUMP))
     assert [
         offset for timed_chunk in found for offset in timed_chunk.chunk.offsets.tolist()
     ] == list(range(9))
@@ -240,4 +240,4 @@ def test_truncated_partition_is_a_source_error() -> None:
         return source.read("p", offset)
 
     with pytest.raises(SourceError, match="ends at 1990"):
-        list(timed(opened, 1_995, TIMED, JUMP))
+        list(timed_chunks(opened, 1_995, TIMED, JUMP))

@@ -5,7 +5,7 @@ import pyarrow as pa
 import pytest
 
 import trilith
-from trilith.model.fids import fid
+from trilith.model.fids import make_fid
 from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import USERS
 
@@ -23,7 +23,7 @@ SCHEMA = pa.schema(
 )
 
 
-def described(item, topic, random):
+def item_attributes(item, topic, random):
     vector = np.eye(SIZE)[topic] + random.normal(0, 0.05, SIZE)
     return {"item": item, "topic": f"t{topic}", "tags": [f"t{topic}", "news"], "vector": vector}
 
@@ -36,7 +36,7 @@ def news(rounds=30):
     """Return a log in which each topic gets an article a round, and some of the topic's readers read it."""
     random, records = np.random.default_rng(0), []
     for number in range(rounds):
-        records += [described(f"{t}-{number}", t, random) for t in range(TOPICS)]
+        records += [item_attributes(f"{t}-{number}", t, random) for t in range(TOPICS)]
         for user in random.permutation(10 * TOPICS)[:24]:
             records.append({"user": f"u{user}", "item": f"{user % TOPICS}-{number}"})
     return table(records)
@@ -50,7 +50,7 @@ def model_with(*names):
 @pytest.mark.parametrize("name", KINDS)
 def test_cold_start_item_is_recommended_by_topic_and_found_as_similar(name):
     model, random = model_with(name).fit(news()), np.random.default_rng(1)
-    model.partial_fit(table([described(f"new {t}", t, random) for t in range(TOPICS)]))
+    model.partial_fit(table([item_attributes(f"new {t}", t, random) for t in range(TOPICS)]))
     for topic in range(TOPICS):
         best = model.recommend(f"u{topic}", k=3)
         assert f"new {topic}" in best.items
@@ -58,14 +58,14 @@ def test_cold_start_item_is_recommended_by_topic_and_found_as_similar(name):
     similar = model.similar("new 2", k=5)
     assert {item[0] for item in similar.items} == {"2"}
     assert set(similar.reasons) == {"similar to new 2"}
-    model.partial_fit(table([described("newer 2", 2, random)]))
+    model.partial_fit(table([item_attributes("newer 2", 2, random)]))
     assert "newer 2" in model.similar("new 2", k=31).items
 
 
 def test_vector_search_finds_a_neighbor_dropped_from_the_neighbor_lists():
     random = np.random.default_rng(0)
-    twin = described("twin", 0, random)
-    crowd = [described(f"c{n}", 0, random) for n in range(600)]
+    twin = item_attributes("twin", 0, random)
+    crowd = [item_attributes(f"c{n}", 0, random) for n in range(600)]
     events = [{"user": record["item"], "item": record["item"]} for record in crowd]
     model = model_with("vector").fit(table([twin, *crowd, *events, twin | {"item": "given"}]))
     assert "twin" not in inputs_of(model, "nobody", "given")
@@ -75,14 +75,16 @@ def test_vector_search_finds_a_neighbor_dropped_from_the_neighbor_lists():
 def inputs_of(model, user, *history):
     """Return the raw inputs of a request's candidates by item and input, after logging the user's history."""
     model.partial_fit(table([{"user": user, "item": item} for item in history]))
-    engine = model._engine("test")
+    engine = model._require_engine("test")
     retrieval, pull = engine.spec.make_model().retrieval, engine.client.pull
     retrieval.ranker.scale = lambda _: None
-    users = np.array([fid(retrieval.state.user_slot, user)], np.uint64)
-    requests = Requests.of(users, np.array([engine.event_ts_us / 1e6]), pull({USERS: users})[USERS])
+    users = np.array([make_fid(retrieval.state.user_slot, user)], np.uint64)
+    requests = Requests.from_rows(
+        users, np.array([engine.event_ts_us / 1e6]), pull({USERS: users})[USERS]
+    )
     found = retrieval.retrieve(requests, 10, pull)
     names = [feature.name for source in retrieval.sources for feature in source.inputs]
-    known = {fid(0, item): item for item in ("twin", *"abcde")}
+    known = {make_fid(0, item): item for item in ("twin", *"abcde")}
     return {
         known[item]: dict(zip(names, found.x[1:, at], strict=True))
         for at, item in enumerate(found.listed.items.tolist())
@@ -116,7 +118,7 @@ def test_content_inputs_are_cosine_similarities_to_the_history():
 def test_job_enables_only_usable_candidate_sources():
     def sources(*features):
         model = trilith.Model("recommender", features=list(features))
-        engine = model.fit({"user": [1], "item": [2], "price": [3.0]})._engine("test")
+        engine = model.fit({"user": [1], "item": [2], "price": [3.0]})._require_engine("test")
         return [type(source).__name__ for source in engine.spec.make_model().retrieval.sources]
 
     assert sources() == sources("price")

@@ -8,7 +8,7 @@ import pytest
 import trilith
 from tests.e2e.serving import serving
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.schema.document import read_document
 
 pytestmark = pytest.mark.system
@@ -21,7 +21,7 @@ def events(user, items, action="view", **more):
     return [{"user": user, "item": item, "action": action, **more} for item in items]
 
 
-def shown(model, *user, **request):
+def recommended_items(model, *user, **request):
     return {*map(int, model.recommend(*user, k=99, **request).items)}
 
 
@@ -34,7 +34,7 @@ def test_pages_cover_all_items_that_are_neither_seen_nor_hidden(tmp_path):
     keys = {**keys, "serve": {"listen": "127.0.0.1:0"}, "admin": None}
     (tmp_path / "served.yaml").write_text(json.dumps(keys))
     with (
-        serving(resolve(load_job(tmp_path / "served.yaml"))) as run,
+        serving(resolve_plan(load_job(tmp_path / "served.yaml"))) as run,
         trilith.Client(run.addresses, timeout_s=60.0) as client,
     ):
         for recommender in (model, client):
@@ -51,13 +51,13 @@ def test_guest_dislike_still_hides_the_item_after_login(repeats):
     log = events("bo", range(20), cookie="b") + events(None, range(8), "dislike", cookie="c")
     keys = {"guest": "cookie", "history": 3, "repeats": repeats, **TYPES}
     model, left = trilith.Model("recommender", **keys).fit(log), {*range(8, 20)}
-    assert shown(model, guest="c") == shown(model, "ada", guest="c") == left
+    assert recommended_items(model, guest="c") == recommended_items(model, "ada", guest="c") == left
     assert {*model.recommend(guest="c").reasons} == {"popular"}
     model.learn_one(*events("ada", [8], "dislike", cookie="c"))
-    assert shown(model, "ada", include_had=True) == left - {8}
+    assert recommended_items(model, "ada", include_had=True) == left - {8}
     assert {*map(int, model.similar(9, 99, context={"user": "ada"}).items)} == left - {8, 9}
     model.learn_one(*events("cy", [19], cookie="c"))
-    assert shown(model, "cy") == {*range(19)}
+    assert recommended_items(model, "cy") == {*range(19)}
 
 
 @pytest.mark.filterwarnings("ignore::trilith.DataWarning")
@@ -72,10 +72,15 @@ def test_an_item_expires_by_the_time_of_its_own_latest_record(kind):
     features += [{"name": "brand", "kind": "categorical", "attribute_of": "item"}]
     keys = {"label": "click", "serve": {"recommend": {"item": "item"}}} if kind == "fm" else {}
     model = trilith.Model(kind, time="time", features=features, **keys)
-    assert shown(model.fit(log({2: 0, 3: 0, 4: 5, 5: 5, 6: 11, 7: 11})), "ada") == {4, 5, 6, 7}
+    assert recommended_items(model.fit(log({2: 0, 3: 0, 4: 5, 5: 5, 6: 11, 7: 11})), "ada") == {
+        4,
+        5,
+        6,
+        7,
+    }
     # Late records neither revive an item nor shorten its life.
-    assert shown(model.partial_fit(log({2: 0, 6: 2, 8: 3})), "ada") == {4, 5, 6, 7, 8}
-    assert shown(model.partial_fit(log({10: 16})), "ada") == {6, 7, 10}
+    assert recommended_items(model.partial_fit(log({2: 0, 6: 2, 8: 3})), "ada") == {4, 5, 6, 7, 8}
+    assert recommended_items(model.partial_fit(log({10: 16})), "ada") == {6, 7, 10}
 
 
 @pytest.mark.filterwarnings("ignore::trilith.DataWarning")

@@ -211,7 +211,7 @@ def test_the_state_of_a_user_is_bounded_and_expires():
             "time": [BEGIN_S] * 500,
         }
     )
-    [shard] = model._engine("test").shards
+    [shard] = model._require_engine("test").shards
 
     def rows():
         return [len(shard.table(name)) for name in (VIEWS, "@users", "@seen")]

@@ -7,8 +7,8 @@ import pyarrow as pa
 import pytest
 
 import trilith
-from trilith.job.data_notes.data_facts import data_facts
-from trilith.job.planner import resolve
+from trilith.job.data_notes.data_facts import profile_data
+from trilith.job.planner import resolve_plan
 from trilith.job.schema.job_file import load_job
 
 pytestmark = pytest.mark.system
@@ -46,7 +46,7 @@ def test_a_record_with_a_position_is_quarantined_if_its_file_has_no_label(tmp_pa
     found = job.train()
     assert found.quarantined == {"label 'click' is missing, but the record has a position": 1}
     # A stream may lack the column altogether.
-    examples = job.model._engine("test").spec.examples
+    examples = job.model._require_engine("test").spec.examples
     records = pa.RecordBatch.from_pydict({"user": [1], "item": [1], "position": [0]})
     assert len(examples.assemble(records, np.zeros(1, np.int64)).bad_rows) == 1
 
@@ -68,7 +68,7 @@ def test_na_is_treated_as_a_missing_label_and_position(tmp_path):
 )
 def test_validation_distinguishes_impressions_from_events(tmp_path, text, positives, warns):
     (path := tmp_path / "job.yaml").write_text(json.dumps(job_of(tmp_path, text)))
-    found = data_facts(resolve(load_job(path)))
+    found = profile_data(resolve_plan(load_job(path)))
     assert found.positives == positives
     assert any("have no column click" in note for note in found.notes) == warns
 

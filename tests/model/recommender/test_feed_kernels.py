@@ -5,20 +5,20 @@ import pytest
 
 from trilith.model.recommender.exposure import AddOutcomes, Outcomes
 from trilith.model.recommender.kernels.feed import (
-    first_unseen,
-    write_ignored,
+    write_click_rates,
+    write_first_unseen,
+    write_ignored_view_inputs,
     write_inputs,
-    write_rates,
 )
 from trilith.model.recommender.tables import (
     HALF_LIVES_S,
     AddToHistory,
     KeepBestLatest,
-    doubles,
-    entries_of,
+    as_float64,
     history_entries,
+    pack_entries,
 )
-from trilith.ps.merge_rules import words_of
+from trilith.ps.merge_rules import as_uint32
 
 DAY_S, LARGE = 86_400, (1 << 47) + 5
 # A user, an item, a time and a weight.
@@ -29,12 +29,12 @@ def views():
     users, items, times_s, weights = map(np.array, zip(*VIEWS, strict=True))
     rows = np.zeros((3, 14), np.float32)
     AddToHistory().add(rows, users, history_entries(items, times_s, weights.astype(np.float32)))
-    return words_of(rows), rows.shape[1]
+    return as_uint32(rows), rows.shape[1]
 
 
 def test_the_first_unseen_items_keep_their_order():
     out = np.empty((3, 3), np.int64)
-    first_unseen(*views(), np.array([LARGE, 4, 3, 7]), out.reshape(-1))
+    write_first_unseen(*views(), np.array([LARGE, 4, 3, 7]), out.reshape(-1))
     assert out.tolist() == [[4, 7, -1], [LARGE, 3, 7], [LARGE, 4, 3]]
 
 
@@ -43,7 +43,9 @@ def test_ignored_view_counts_exclude_clicks_and_decay_with_age():
         [[0, 3, 0], [0, LARGE, 0], [0, 4, 0], [1, 4, 0], [1, 4, 4], [2, 3, 0]]
     ).T.copy()
     out = np.empty((3, 6), np.float32)
-    write_ignored(*views(), np.full(3, 2.0 * DAY_S), users, items, clicks, out.reshape(-1))
+    write_ignored_view_inputs(
+        *views(), np.full(3, 2.0 * DAY_S), users, items, clicks, out.reshape(-1)
+    )
     wanted = [
         [1, 1, 0, 3, 1, 0],
         [1 / 2, 1 / 3, 0, 3 / 2, 1 / 2, 0],
@@ -63,8 +65,12 @@ def test_rates_are_ratios_of_decayed_to_expected_clicks():
     for places in (items, np.full(200, 4)):
         AddOutcomes().add(rows, places, entries)
     places, out = np.array([2, 3, 0, 2]), np.empty((2, 5, 4), np.float32)
-    write_rates(
-        Outcomes.of(rows).rows.reshape(-1), HALF_LIVES_S, np.array([0.3]), places, out.reshape(-1)
+    write_click_rates(
+        Outcomes.from_rows(rows).rows.reshape(-1),
+        HALF_LIVES_S,
+        np.array([0.3]),
+        places,
+        out.reshape(-1),
     )
     left, is_own = (
         np.exp2((times_s - times_s.max()) / HALF_LIVES_S[:, None]),
@@ -90,6 +96,6 @@ def test_inputs_include_scores_normalized_per_request():
 
 def test_promising_item_is_replaced_after_its_score_drops():
     rows = np.zeros((1, 8), np.float32)
-    entries = entries_of(np.array([1, 2, 1, 3]), np.array([9.0, 5.0, 2.0, 4.0]))
+    entries = pack_entries(np.array([1, 2, 1, 3]), np.array([9.0, 5.0, 2.0, 4.0]))
     KeepBestLatest().add(rows, np.zeros(4, np.int64), entries)
-    assert doubles(rows).tolist() == [[3, 4, 2, 5]]
+    assert as_float64(rows).tolist() == [[3, 4, 2, 5]]

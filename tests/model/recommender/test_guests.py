@@ -8,8 +8,8 @@ import pytest
 
 import trilith
 from trilith.model.batch import Batch
-from trilith.model.fids import fid
-from trilith.model.recommender.guests import logins_of
+from trilith.model.fids import make_fid
+from trilith.model.recommender.guests import login_changes
 from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import LOGINS, SEEN, USERS, MoveHistories, history_entries
 from trilith.ps.stream import Span
@@ -29,7 +29,7 @@ def fitted(events, **keys):
 
 
 def state_of(model):
-    engine = model._engine("test")
+    engine = model._require_engine("test")
     return engine.spec.make_model().retrieval.state, engine.client.pull
 
 
@@ -44,15 +44,15 @@ def test_each_event_belongs_to_exactly_one_guest_or_user(batch_size, history):
     state, pull = state_of(fitted(events, batch_size=batch_size, history=history))
     had = defaultdict(list)
     for user, cookie, item in events:
-        guest = fid(state.guest_slot, cookie)
+        guest = make_fid(state.guest_slot, cookie)
         if isinstance(user, int):
-            had[fid(state.user_slot, user)] += [*had[guest], item]
+            had[make_fid(state.user_slot, user)] += [*had[guest], item]
             had[guest] = []
         else:
             had[guest].append(item)
     for owner, items in had.items():
         key = np.array([owner], np.uint64)
-        found = Requests.of(key, np.zeros(1), pull({USERS: key})[USERS])
+        found = Requests.from_rows(key, np.zeros(1), pull({USERS: key})[USERS])
         assert found.events[0] == len(items)
         listed = {i: n for i, n in zip(found.items[0], found.counts[0], strict=True) if i >= 0}
         assert listed == Counter(items) if history == 50 else {*listed} <= {*items}
@@ -80,17 +80,17 @@ def test_requests_follow_a_guest_through_login_and_logout():
 def test_replayed_login_moves_the_same_history_after_the_guest_shard_applied_it():
     state, pull = state_of(fitted([(None, "c", item) for item in range(1, 9)], history=4))
     ids = [(state.user_slot, "ann"), (state.guest_slot, "c"), (state.item_slot, 9)]
-    user, guest, item = (np.array([fid(*key)], np.uint64) for key in ids)
+    user, guest, item = (np.array([make_fid(*key)], np.uint64) for key in ids)
 
     def login(offset, pull):
         empty, spans = np.empty((1, 0), np.float32), (Span("p", offset, offset + 1),)
         batch = Batch(1, {}, empty, np.zeros(1, np.int64), np.ones(1, np.float32), spans)
-        return logins_of(state, batch, user, guest, item, pull)
+        return login_changes(state, batch, user, guest, item, pull)
 
     first = login(8, pull)
 
     def later(wanted):
-        rows = dict(first.applied(pull)(wanted))
+        rows = dict(first.wrap_pull(pull)(wanted))
         return rows | ({LOGINS: first.updates[LOGINS].rows} if LOGINS in wanted else {})
 
     assert not later({USERS: guest})[USERS].any()

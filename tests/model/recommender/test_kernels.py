@@ -9,12 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trilith.model.recommender import tables
-from trilith.model.recommender.candidates import Pool
+from trilith.model.recommender.candidates import CandidatePool
 from trilith.model.recommender.kernels.inputs import write_popularity
 from trilith.model.recommender.kernels.pairs import AFTER, BEFORE, find_pairs
 from trilith.model.recommender.requests import Requests
-from trilith.model.recommender.sources import Neighbors, shares_of
-from trilith.ps.merge_rules import words_of
+from trilith.model.recommender.sources import Neighbors, event_shares
+from trilith.ps.merge_rules import as_uint32
 
 # The last two differ only in their high words.
 ITEMS = [*range(30), 2**48 - 1, 2**32 + 5]
@@ -74,7 +74,7 @@ def test_a_history_keeps_the_latest_distinct_items(events):
         _, before_s, count, heaviest = next((e for e in kept if e[0] == item), (item, 0, 0, 0))
         entry = item, max(time_s, before_s), count + 1, max(weight, heaviest)
         kept = sorted([entry, *(e for e in kept if e[0] != item)], key=lambda e: -e[1])[:4]
-    found = Requests.of(np.ones(1, np.uint64), np.zeros(1), history_row(events, 4))
+    found = Requests.from_rows(np.ones(1, np.uint64), np.zeros(1), history_row(events, 4))
     columns = found.items, found.times_s, found.counts, found.weights
     assert [*zip(*(column[0, : len(kept)].tolist() for column in columns), strict=True)] == kept
     assert (found.items[0, len(kept) :] == -1).all()
@@ -84,23 +84,23 @@ def test_a_history_keeps_the_latest_distinct_items(events):
 @given(st.lists(st.tuples(st.floats(0, 1e6), st.sampled_from([0.0, 1.0, 2.5])), min_size=1))
 def test_count_decay_is_independent_of_event_order(events):
     row = np.zeros((1, 14), np.float32)
-    tables.AddDecayed().add(row, zeros(len(events)), tables.entries_of(*np.array(events).T))
+    tables.AddDecayed().add(row, zeros(len(events)), tables.pack_entries(*np.array(events).T))
     latest_s = max((time_s for time_s, weight in events if weight), default=0)
     counts = [
         sum(weight * 2 ** ((time_s - latest_s) / half) for time_s, weight in events if weight)
         for half in tables.HALF_LIVES_S
     ]
     expected = [min(events)[0] + 1, latest_s, *counts]
-    assert tables.doubles(row)[0].tolist() == pytest.approx(expected)
+    assert tables.as_float64(row)[0].tolist() == pytest.approx(expected)
 
 
 @given(st.lists(st.tuples(items, st.floats(-9, 9)), min_size=1, unique_by=lambda pair: pair[1]))
 def test_the_best_items_are_kept_with_their_highest_scores(entries):
     row, (ids, scores) = np.zeros((1, 16), np.float32), np.array(entries).T
-    tables.KeepBest().add(row, zeros(len(entries)), tables.entries_of(ids + 1, scores))
+    tables.KeepBest().add(row, zeros(len(entries)), tables.pack_entries(ids + 1, scores))
     highest = dict(sorted(entries, key=lambda pair: pair[1]))
     expected = dict(sorted(highest.items(), key=lambda pair: -pair[1])[:4])
-    assert {key - 1: s for key, s in tables.doubles(row).reshape(-1, 2) if key} == expected
+    assert {key - 1: s for key, s in tables.as_float64(row).reshape(-1, 2) if key} == expected
 
 
 @settings(max_examples=300)
@@ -121,13 +121,13 @@ def test_an_event_is_paired_with_its_users_earlier_items(events):
     entries = tables.history_entries(ids, zeros(len(ids)), weights)
     width, found = STATE.history_width, (zeros(most), zeros(most), np.zeros(most, np.float32))
     first = np.zeros((min(len(events), 9), width), np.float32)
-    given = users, words_of(entries), weights, words_of(first)
+    given = users, as_uint32(entries), weights, as_uint32(first)
     count = find_pairs(np.zeros(2 * width, np.uint32), width, *given, *found)
     assert [*zip(found[0][:count], found[1][:count], strict=True)] == [
         entry[:2] for entry in expected
     ]
     assert found[2][:count].tolist() == pytest.approx([entry[2] for entry in expected])
-    requests = Requests.of(users[:9], zeros(len(first)), first)
+    requests = Requests.from_rows(users[:9], zeros(len(first)), first)
     assert [row[row >= 0].tolist() for row in requests.items] == before_first[:9]
 
 
@@ -143,8 +143,8 @@ def test_a_late_event_is_paired_with_the_items_around_its_time(late, expected):
     row, one = history_row([(1, 10, 1), (2, 20, 1), (3, 30, 1)], 3), np.ones(1, np.float32)
     entry = tables.history_entries(*np.array(late)[:, None], one)
     found = zeros(50), zeros(50), np.zeros(50, np.float32)
-    given = zeros(1), words_of(entry), one, np.zeros(0, np.uint32)
-    pairs = range(find_pairs(words_of(row), row.size, *given, *found))
+    given = zeros(1), as_uint32(entry), one, np.zeros(0, np.uint32)
+    pairs = range(find_pairs(as_uint32(row), row.size, *given, *found))
     lists, others, weights = found
     assert {(lists[i] // 2, others[i]): weights[i] for i in pairs if not lists[i] % 2} == expected
     assert {(others[i], lists[i] // 2) for i in pairs if lists[i] % 2} == {*expected}
@@ -153,7 +153,7 @@ def test_a_late_event_is_paired_with_the_items_around_its_time(late, expected):
 @given(st.lists(st.lists(items | st.just(-1), min_size=12, max_size=12), min_size=1, max_size=3))
 def test_a_pool_takes_distinct_items_up_to_the_limit(rows):
     given = np.array(rows)
-    pool = Pool(len(rows), 5, given[:, :2])
+    pool = CandidatePool(len(rows), 5, given[:, :2])
     numbers = np.hstack([pool.add(given[:, 2:7], 3), pool.add(given[:, 7:], 5)])
     for row, own, count, found in zip(rows, pool.items, pool.counts, numbers, strict=True):
         first, second = (
@@ -175,8 +175,8 @@ def test_neighbor_scores_sum_normalized_weights_over_recent_items(seed, monkeypa
     stored = dict(zip(STATE.list_keys(np.array([*lists])).tolist(), lists.values(), strict=True))
     histories = [random.permutation(ITEMS)[:length].tolist() for length in (3, 0, 22)]
     rows = np.vstack([history_row([(key, 0, 1) for key in own[::-1]]) for own in histories])
-    requests = Requests.of(np.ones(3, np.uint64), np.zeros(3), rows)
-    pool = Pool(3, 7, requests.items[:, :2])
+    requests = Requests.from_rows(np.ones(3, np.uint64), np.zeros(3), rows)
+    pool = CandidatePool(3, 7, requests.items[:, :2])
     pool.add(np.full((3, 1), 7), 1)
     before = pool.counts.copy()
 
@@ -203,13 +203,13 @@ def test_neighbor_scores_sum_normalized_weights_over_recent_items(seed, monkeypa
 def test_popularity_inputs_are_decayed_shares_and_ages():
     random = np.random.default_rng(1)
     items, times_s = random.integers(0, 4, 300), np.sort(random.uniform(1, 3e5, 300))
-    rows, entries = np.zeros((5, 14), np.float32), tables.entries_of(times_s, np.ones(300))
+    rows, entries = np.zeros((5, 14), np.float32), tables.pack_entries(times_s, np.ones(300))
     for places in (items, np.full(300, 4)):
         tables.AddDecayed().add(rows, places, entries)
-    counts, now_s = tables.doubles(rows), np.array([2e5, 4e5])
+    counts, now_s = tables.as_float64(rows), np.array([2e5, 4e5])
     places, requests = np.array([2, 0, 3, 2]), np.array([0, 0, 1, 1])
     out, means = np.empty((7, 4), np.float32), np.empty(4, np.float32)
-    shares = shares_of(counts[:4], counts[4]).ravel()
+    shares = event_shares(counts[:4], counts[4]).ravel()
     write_popularity(counts[:4].ravel(), shares, places, requests, now_s, out.ravel(), means)
     left = np.exp2((times_s - times_s[-1]) / tables.HALF_LIVES_S[:, None])
     wanted = (left @ (items[:, None] == places) + 0.02) / (left.sum(axis=1, keepdims=True) + 10)

@@ -2,10 +2,10 @@
 
 import numpy as np
 
-from trilith.model.recommender.candidates import Input
+from trilith.model.recommender.candidates import RankerInput
 from trilith.model.recommender.ranker import Ranker, softmax
 
-RANKER = Ranker([Input(name, 1, 0, 1) for name in "ab"])
+RANKER = Ranker([RankerInput(name, 1, 0, 1) for name in "ab"])
 
 
 def inputs(random, count):

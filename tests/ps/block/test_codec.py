@@ -77,7 +77,7 @@ def make_block(seed: int = 1, rows: int = 5, width: int = 3, state_width: int = 
 _REST: list[Any] = [None, [], [], 0, 0]
 
 
-def sealed(header: Any, body: bytes = b"", version: int = VERSION) -> bytes:
+def forge_block(header: Any, body: bytes = b"", version: int = VERSION) -> bytes:
     """A forged block: any header, with a checksum that is right."""
     packed = header if isinstance(header, bytes) else msgpack.packb(header)
     content = struct.pack("<4sHHIQ", MAGIC, version, 0, len(packed), len(body)) + packed
@@ -183,7 +183,7 @@ def test_forged_header_with_a_valid_checksum_decodes_or_raises_a_typed_error(
     header = header_of(make_block())
     header[at] = forged
     try:
-        block = decode_block(sealed(header, body))
+        block = decode_block(forge_block(header, body))
     except BlockError:
         return
     assert_same(decode_block(encode_block(block)), block)
@@ -222,12 +222,12 @@ def test_forged_header_with_a_valid_checksum_decodes_or_raises_a_typed_error(
 )
 def test_invalid_headers_are_reported_as_corrupt(header: Any) -> None:
     with pytest.raises(CorruptBlockError):
-        decode_block(sealed(header))
+        decode_block(forge_block(header))
 
 
 def test_unsupported_format_version_is_reported_with_its_number() -> None:
     with pytest.raises(ForeignBlockError, match="version 99"):
-        decode_block(sealed(header_of(make_block()), version=99))
+        decode_block(forge_block(header_of(make_block()), version=99))
 
 
 def test_inconsistent_arrays_are_rejected_when_encoding() -> None:

@@ -43,14 +43,14 @@ def epochs(blocks: list[Block]) -> list[int]:
     return [block.epoch for block in blocks]
 
 
-def filled(log: BlockLog, first: int, last: int) -> BlockLog:
+def fill_log(log: BlockLog, first: int, last: int) -> BlockLog:
     for epoch in range(first, last + 1):
         log.append(make_block(epoch))
     return log
 
 
 def test_reader_gets_the_blocks_after_its_cursor_in_order() -> None:
-    log = filled(BlockLog(), 1, 5)
+    log = fill_log(BlockLog(), 1, 5)
     assert epochs(log.read(Cursor(0, 0))) == [1, 2, 3, 4, 5]
     assert epochs(log.read(Cursor(3, 0))) == [4, 5]
     assert epochs(log.read(Cursor(1, 0), limit=2)) == [2, 3]
@@ -63,7 +63,7 @@ def test_an_empty_log_has_no_blocks() -> None:
 
 
 def test_a_reader_that_fell_behind_gets_a_gap_error() -> None:
-    log = filled(BlockLog(max_blocks=3), 1, 10)
+    log = fill_log(BlockLog(max_blocks=3), 1, 10)
     with pytest.raises(BlockGapError) as caught:
         log.read(Cursor(5, 0))
     assert (caught.value.shard, caught.value.expected, caught.value.found) == (0, 6, 8)
@@ -98,7 +98,7 @@ def test_memory_is_bounded_and_a_contiguous_tail_is_kept(
 
 
 def test_a_block_that_skips_an_epoch_is_rejected() -> None:
-    log = filled(BlockLog(), 1, 2)
+    log = fill_log(BlockLog(), 1, 2)
     for epoch in (2, 4):
         with pytest.raises(BlockGapError):
             log.append(make_block(epoch))
@@ -106,7 +106,7 @@ def test_a_block_that_skips_an_epoch_is_rejected() -> None:
 
 
 def test_newer_generation_replaces_the_previous_generation() -> None:
-    log = filled(BlockLog(), 1, 5)
+    log = fill_log(BlockLog(), 1, 5)
     log.append(make_block(3, generation=1))
     assert log.size_bytes == block_bytes(make_block(3))
     with pytest.raises(ForeignBlockError, match="generation 1"):
@@ -118,7 +118,7 @@ def test_newer_generation_replaces_the_previous_generation() -> None:
 
 def test_a_cursor_of_this_generation_may_be_ahead_of_the_log() -> None:
     """A base block can be made between a seal and its append."""
-    log = filled(BlockLog(), 1, 2)
+    log = fill_log(BlockLog(), 1, 2)
     assert log.read(Cursor(3, 0)) == []
     assert not log.wait_for(Cursor(3, 0), timeout_s=0.0)
 
@@ -151,7 +151,7 @@ def test_reader_keeps_waiting_after_a_spurious_wakeup() -> None:
 
 
 def test_a_block_added_before_the_wait_is_not_missed() -> None:
-    log = filled(BlockLog(), 1, 2)
+    log = fill_log(BlockLog(), 1, 2)
     assert log.wait_for(Cursor(1, 0), timeout_s=0.0)
     assert not log.wait_for(Cursor(2, 0), timeout_s=0.0)
     log.append(make_block(1, generation=1))
@@ -193,7 +193,7 @@ def test_readers_at_any_speed_get_each_block_once_or_a_gap_error() -> None:
     ]
     for reader in readers:
         reader.start()
-    filled(log, 1, 300)
+    fill_log(log, 1, 300)
     for reader in readers:
         reader.join(60.0)
     for mine in seen:

@@ -14,24 +14,24 @@ from tests.ps.fids import unmix64
 from tests.ps.store.blocks_by_hand import (
     SHAPES,
     filter_delta,
-    held_by,
     make_block,
     random_chain,
+    state_after,
     table_delta,
 )
 from trilith.base.errors import BlockGapError, ForeignBlockError, ShapeError, SpecError
 from trilith.ps.block.block import Block, Cursor, TableDelta
-from trilith.ps.block.header import as_base, fold, header_of
+from trilith.ps.block.header import block_header, fold_header, to_base_header
 from trilith.ps.block.merge import ChangeSet, merge_blocks
 from trilith.ps.kernels.routing import BUCKETS
-from trilith.ps.shard.buckets import bucket_of
+from trilith.ps.shard.buckets import fid_buckets
 from trilith.ps.store import rows
 
 RNG = np.random.default_rng(11)
 
 
-def ordered(change: TableDelta) -> TableDelta:
-    return rows.pick(change, np.argsort(change.fids), np.argsort(change.removed))
+def sorted_delta(change: TableDelta) -> TableDelta:
+    return rows.select_rows(change, np.argsort(change.fids), np.argsort(change.removed))
 
 
 @given(seed=st.integers(0, 2**32), epochs=st.integers(2, 6))
@@ -39,9 +39,9 @@ def ordered(change: TableDelta) -> TableDelta:
 def test_merged_block_is_equivalent_to_its_source_blocks(seed: int, epochs: int) -> None:
     before, *blocks = random_chain(seed, epochs + 1)
     merged = merge_blocks(blocks)
-    one_by_one = held_by(block.tables for block in (before, *blocks))
-    assert held_by([before.tables, merged.tables]) == one_by_one
-    assert (merged.follows, merged.cursor) == (before.cursor, blocks[-1].cursor)
+    one_by_one = state_after(block.tables for block in (before, *blocks))
+    assert state_after([before.tables, merged.tables]) == one_by_one
+    assert (merged.previous_cursor, merged.cursor) == (before.cursor, blocks[-1].cursor)
     assert not merged.base
     for name, change in merged.tables.items():
         assert np.unique(change.fids).size == change.fids.size, name
@@ -57,8 +57,8 @@ def test_merging_is_associative(seed: int, epochs: int, data: st.DataObject) -> 
     grouped = merge_blocks([merge_blocks(blocks[:at]), merge_blocks(blocks[at:])])
     once = merge_blocks(blocks)
     for name in once.tables:
-        assert_same(ordered(grouped.tables[name]), ordered(once.tables[name]))
-    assert_same(header_of(grouped), header_of(once))
+        assert_same(sorted_delta(grouped.tables[name]), sorted_delta(once.tables[name]))
+    assert_same(block_header(grouped), block_header(once))
 
 
 @given(seed=st.integers(0, 2**32), first=st.integers(0, 1023), width=st.integers(1, 1024))
@@ -67,11 +67,13 @@ def test_a_change_set_equals_the_numpy_merge(seed: int, first: int, width: int) 
     chain = [b.tables["users"] for b in random_chain(seed, 5, fids=4000, most=1500)]
     changes = ChangeSet(*SHAPES["users"], first, first + width)
     for change in chain:
-        changes.absorb(change)
-    expected = rows.newest([rows.in_buckets(change, first, first + width) for change in chain])
-    assert_same(ordered(changes.merged()), expected)
-    order, starts = changes.by_bucket()
-    buckets = bucket_of(changes.fids[: len(changes)])
+        changes.merge_newer(change)
+    expected = rows.merge_newest(
+        [rows.rows_in_buckets(change, first, first + width) for change in chain]
+    )
+    assert_same(sorted_delta(changes.to_delta()), expected)
+    order, starts = changes.group_by_bucket()
+    buckets = fid_buckets(changes.fids[: len(changes)])
     assert (np.diff(starts) == np.bincount(buckets, minlength=BUCKETS)).all()
     assert (np.diff(buckets[order].astype(int)) >= 0).all()
 
@@ -97,9 +99,9 @@ def test_fids_that_share_an_index_slot_stay_distinct() -> None:
     fids = [unmix64(high << 40 | 5) for high in range(3000)]
     change = table_delta(RNG, (3, 2), fids)
     changes = ChangeSet(3, 2)
-    changes.absorb(change)
-    changes.absorb(rows.pick(change, np.arange(0), np.arange(0)))
-    assert_same(ordered(changes.merged()), ordered(change))
+    changes.merge_newer(change)
+    changes.merge_newer(rows.select_rows(change, np.arange(0), np.arange(0)))
+    assert_same(sorted_delta(changes.to_delta()), sorted_delta(change))
 
 
 @pytest.mark.parametrize(("expected", "most_moves"), [(100_000, 3), (10**12, 3), (10, 12)])
@@ -107,11 +109,11 @@ def test_change_set_rarely_reallocates_and_has_bounded_overallocation(expected, 
     whole = table_delta(RNG, (3, 2), range(100_000))
     changes, sizes = ChangeSet(3, 2, expected=expected), set()
     for places in np.split(np.arange(100_000), 50):
-        changes.absorb(rows.pick(whole, places, places[:0]))
+        changes.merge_newer(rows.select_rows(whole, places, places[:0]))
         sizes.add(changes.fids.size)
         assert changes.fids.size <= 8 * len(changes)
     assert len(sizes) <= most_moves
-    assert_same(ordered(changes.merged()), ordered(whole))
+    assert_same(sorted_delta(changes.to_delta()), sorted_delta(whole))
 
 
 def test_merged_headers_keep_the_newest_value_of_each_field() -> None:
@@ -136,11 +138,11 @@ def test_merged_headers_keep_the_newest_value_of_each_field() -> None:
 
 
 def test_base_snapshot_filter_drops_expired_lines() -> None:
-    base = as_base(make_block(1))
+    base = to_base_header(make_block(1))
     assert base.base
     base = replace(base, filters={"users": filter_delta(RNG, 5, range(40))})
     block = replace(make_block(2), filters={"users": filter_delta(RNG, 7, range(30, 50))})
-    found = fold(base, block).filters["users"]
+    found = fold_header(base, block).filters["users"]
     newest = {
         int(line): int(np.frombuffer(bytes(cells[:8]), "<i8")[0])
         for change in (base.filters["users"], block.filters["users"])
@@ -183,10 +185,10 @@ def test_blocks_that_are_not_consecutive_are_rejected() -> None:
 def test_merge_accepts_a_block_with_an_explicit_predecessor_cursor() -> None:
     two = replace(make_block(7, generation=3), after=Cursor(1, 1))
     merged: Block = merge_blocks([make_block(1), two])
-    assert (merged.follows, merged.cursor) == (Cursor(0, 1), Cursor(7, 3))
+    assert (merged.previous_cursor, merged.cursor) == (Cursor(0, 1), Cursor(7, 3))
 
 
 def test_bucket_assignment_is_the_same_with_and_without_kernels() -> None:
     fids = RNG.integers(0, 2**64, 10_000, dtype=np.uint64)
-    np.testing.assert_array_equal(rows.buckets_of(fids), bucket_of(fids))
+    np.testing.assert_array_equal(rows.row_buckets(fids), fid_buckets(fids))
     assert rows.BUCKETS == BUCKETS

@@ -9,7 +9,7 @@ import pytest
 
 from tests.ps.net.leaders import Leaders
 from tests.ps.net.served import ConcurrentShard, remote, serve
-from tests.ps.shards import make
+from tests.ps.shards import make_shard
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,7 +30,7 @@ def leaders(tmp_path: Path) -> Iterator[Leaders]:
 @pytest.fixture
 def held() -> ConcurrentShard:
     """A shard, to be looked at beside its service."""
-    return ConcurrentShard(make())
+    return ConcurrentShard(make_shard())
 
 
 @pytest.fixture

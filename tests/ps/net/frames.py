@@ -16,7 +16,9 @@ def frame_of(*messages: wire.Packed) -> bytes:
     return bytes(wire.join_messages(messages, {}))
 
 
-def decoded(frame: bytes, layouts: dict[int, wire.Layout] | None = None) -> list[wire.ArrayMessage]:
+def decoded(
+    frame: bytes, layouts: dict[int, wire.MessageLayout] | None = None
+) -> list[wire.ArrayMessage]:
     """Decode a frame as a channel does. A channel would wait for missing bytes instead."""
     head, body = frame[: wire.FRAME.size], memoryview(bytearray(frame[wire.FRAME.size :]))
     size, checksum = wire.read_prelude(memoryview(head))
@@ -25,12 +27,12 @@ def decoded(frame: bytes, layouts: dict[int, wire.Layout] | None = None) -> list
     return wire.split_messages(body[:size], checksum, {} if layouts is None else layouts)
 
 
-def carried(message: wire.Packed) -> wire.ArrayMessage:
+def round_trip(message: wire.Packed) -> wire.ArrayMessage:
     [found] = decoded(frame_of(message))
     return found
 
 
-def sealed(body: bytes) -> bytes:
+def with_checksum(body: bytes) -> bytes:
     return wire.FRAME.pack(len(body), xxhash.xxh3_64_intdigest(body)) + body
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from trilith.base.allocator import keep_freed_memory, trim_heap
 
 
-def take_and_free() -> bytes:
+def allocate_and_free() -> bytes:
     """What is returned was taken last: all that was freed lies below it."""
     held = [b"x" * (1 << 20) for _ in range(32)]
     last = b"x" * (1 << 18)
@@ -28,11 +28,11 @@ def main() -> None:
     with ThreadPoolExecutor(1) as thread:
         thread.submit(int).result()
         before = resident_bytes()
-        last = [thread.submit(take_and_free).result()]
+        last = [thread.submit(allocate_and_free).result()]
         print(resident_bytes() - before)
         thread.submit(trim_heap).result()
         print(resident_bytes() - before)
-        last.append(thread.submit(take_and_free).result())
+        last.append(thread.submit(allocate_and_free).result())
         print(resident_bytes() - before)
 
 

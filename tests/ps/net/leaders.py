@@ -13,11 +13,11 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.net.routing_table import Leader, RoutingTable
-from trilith.ps.net.selection import Selection, selected
+from trilith.ps.net.selection import Selection, apply_selection
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compaction import compact
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.manifest import ShardChain
@@ -75,14 +75,14 @@ class Connection:
             leader = self._reach()
             found = leader.log.read(after, limit=3)
             if found or waited_s >= wait_s:
-                return [selected(block, selection) for block in found]
+                return [apply_selection(block, selection) for block in found]
             leader.log.wait_for(after, _STEP_S)
             waited_s += _STEP_S
 
     def base(self, selection: Selection | None = None) -> list[Block]:
         leader = self._reach()
         with leader.lock:
-            return [selected(leader.shard.export(0), selection)]
+            return [apply_selection(leader.shard.export(0), selection)]
 
     def close(self) -> None:
         self._closed = True
@@ -116,13 +116,13 @@ class Leaders:
         self.specs = make_specs(shards)
         self.location = open_location(str(folder))
         self._lease = acquire_lease(
-            self.location, LeaseHolder.of_this_process("test"), clock=SystemClock(), lease_s=60.0
+            self.location, LeaseHolder.for_this_process("test"), clock=SystemClock(), lease_s=60.0
         )
         self._writer = StoreWriter(
             self.location,
             self._lease,
             self.specs[0].model,
-            describe(self.specs),
+            describe_model(self.specs),
             [ShardChain(number, None, ()) for number in range(shards)],
             clock=SystemClock(),
         )
@@ -144,7 +144,7 @@ class Leaders:
         self._lease.release()
 
     @property
-    def is_whole(self) -> bool:
+    def has_all_leaders(self) -> bool:
         return all(leader is not None for leader in self.leaders)
 
     @property
@@ -173,7 +173,7 @@ class Leaders:
 
     def learn(self, steps: int) -> None:
         """As a worker does after a failure: from the oldest position of any shard."""
-        assert self.is_whole
+        assert self.has_all_leaders
         begin = min(shard.positions().get("p", 0) for shard in self.shards)
         self.step += steps
         for leader in self.leaders:
@@ -206,13 +206,15 @@ class Leaders:
         for chain in self._writer.chains:
             if chain.blocks:
                 compact(self.location, chain, memory_bytes=PLENTY)
-        self._writer.adopt_bases({chain.shard: chain.cursor for chain in self._writer.chains})
+        self._writer.use_base_snapshots(
+            {chain.shard: chain.cursor for chain in self._writer.chains}
+        )
 
-    def cut_off(self) -> None:
+    def disconnect_all(self) -> None:
         """None that leads can be reached, though all go on."""
         self._reach(reachable=False)
 
-    def fix(self) -> None:
+    def reconnect_all(self) -> None:
         """All that lead can be reached again."""
         self._reach(reachable=True)
 

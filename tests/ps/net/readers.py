@@ -17,7 +17,7 @@ from trilith.ps.client import RoutingClient
 from trilith.ps.net.feed import LeaderFeed
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.serving.replica.follower import Follower
-from trilith.serving.replica.served_blocks import replica_of, served_selection
+from trilith.serving.replica.served_blocks import build_replica, served_selection
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -43,7 +43,7 @@ class Reader:
     """A replica that follows."""
 
     def __init__(self, leaders: Leaders, *, store: bool = True, poll_s: float = 0.02) -> None:
-        self.replica = replica_of(leaders.specs, ManualClock())
+        self.replica = build_replica(leaders.specs, ManualClock())
         self.feed = LeaderFeed(
             leaders.routing_table,
             leaders.connect,
@@ -64,7 +64,7 @@ class Reader:
         at = [self.replica.cursor(shard) for shard in range(len(cursors))]
         return [None if c is None else Cursor(c.epoch, c.generation) for c in at] == cursors
 
-    def wait_a_little(self, leaders: Leaders) -> None:
+    def wait_briefly(self, leaders: Leaders) -> None:
         """For the leaders' blocks, in case they can be had just now."""
         waiting = threading.Event()
         for _ in range(10):

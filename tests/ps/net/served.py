@@ -14,7 +14,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import NotLeadingError
 from trilith.base.rpc.addresses import host_of
 from trilith.base.rpc.grpc_tls import open_channel
-from trilith.base.rpc.metadata import credentials
+from trilith.base.rpc.metadata import bearer_metadata
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
 from trilith.ps.net import connection, messages
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.base.rpc.tls import Tls
     from trilith.ps.block.block import Block
-    from trilith.ps.messages import Pulled, Push, PushReceipt
+    from trilith.ps.messages import PulledWeights, Push, PushReceipt
     from trilith.ps.net.data import Call
     from trilith.ps.shard.shard import Shard
     from trilith.ps.stream import Positions
@@ -53,7 +53,7 @@ class ConcurrentShard:
         self._shards = shards
         self._lock = threading.Lock()
 
-    def check(
+    def check_can_serve(
         self, shard: int, shards: int, requested: Call, generation: int | None = None
     ) -> None:
         del generation
@@ -62,7 +62,7 @@ class ConcurrentShard:
         if (shard, shards) != (self.shard.spec.shard, self._shards) or not leads:
             raise NotLeadingError("here", requested, f"holds shard {self.shard.spec.shard}")
 
-    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
+    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> PulledWeights:
         with self._lock:
             return self.shard.begin_pull(fids, dense=dense).result()
 
@@ -122,15 +122,15 @@ def remote(
 
 
 @contextmanager
-def ticketed(address: str, tls: Tls | None = None) -> Iterator[socket.socket]:
+def ticketed_connection(address: str, tls: Tls | None = None) -> Iterator[socket.socket]:
     """Yield a connection for pushes and pulls that has presented its ticket, and nothing else."""
     with open_channel(address, tls) as control:
-        call = control.unary_stream(connection.path(connection.OPEN))(
-            messages.open_request(messages.TargetShard(0, 1)),
-            metadata=credentials(TOKEN),
+        call = control.unary_stream(connection.grpc_method_path(connection.OPEN))(
+            messages.encode_open(messages.TargetShard(0, 1)),
+            metadata=bearer_metadata(TOKEN),
             timeout=DEADLINE_S,
         )
-        port, ticket = messages.read_opened_response(next(call))
+        port, ticket = messages.decode_open_response(next(call))
         with socket.create_connection((host_of(address), port), DEADLINE_S) as connected:
             connected.sendall(ticket)
             yield connected

@@ -27,7 +27,7 @@ def test_calls_without_the_token_are_rejected(
 
 @pytest.mark.system
 def test_certificate_of_another_job_is_rejected(held: ConcurrentShard) -> None:
-    ours, others = (DataAccess.draw(SystemClock(), encrypt=True).tls for _ in range(2))
+    ours, others = (DataAccess.generate(SystemClock(), encrypt=True).tls for _ in range(2))
     with ShardDataServer(held, token=TOKEN, tls=ours) as server:
         for tls in (others, None):
             with closing(remote(server, tls=tls)) as handle:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from tests.conditions import until
-from tests.more import more
+from tests.more import extra_cases
 from tests.ps.net.leaders import Leaders
 from tests.ps.net.readers import DEADLINE_S, Reader, assert_equal, reading
 from tests.ps.net.served import ConcurrentShard, remote, serve
@@ -21,7 +21,7 @@ from trilith.ps.net.feed import LeaderFeed
 from trilith.ps.net.routing_table import Leader, RoutingTable
 from trilith.ps.shard.shard import Shard
 from trilith.serving.replica.follower import Follower
-from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.served_blocks import build_replica
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -46,12 +46,12 @@ _OFTEN |= {"resume": 2, "tell": 2, "restart": 1, "wait": 4}
 HAPPENINGS = [what for what, times in _OFTEN.items() for _ in range(times)]
 
 
-def _stands_at(replica: Replica, at: Cursor) -> bool:
+def _is_at_cursor(replica: Replica, at: Cursor) -> bool:
     found = replica.cursor(0)
     return found is not None and (found.epoch, found.generation) == at
 
 
-@pytest.mark.parametrize("attempt", [*range(3), *more(range(3, 12))])
+@pytest.mark.parametrize("attempt", [*range(3), *extra_cases(range(3, 12))])
 def test_caught_up_replica_matches_the_leaders_after_any_faults(
     tmp_path: Path, attempt: int
 ) -> None:
@@ -64,10 +64,10 @@ def test_caught_up_replica_matches_the_leaders_after_any_faults(
         number = rng.randrange(len(leaders.specs))
         what = rng.choice(HAPPENINGS)
         leader = leaders.leaders[number]
-        if what == "learn" and leaders.is_whole:
+        if what == "learn" and leaders.has_all_leaders:
             leaders.learn(rng.randrange(3))
             leaders.seal()
-        elif what == "save" and leaders.is_whole:
+        elif what == "save" and leaders.has_all_leaders:
             leaders.save()
         elif what == "compact":
             leaders.compact()
@@ -82,12 +82,12 @@ def test_caught_up_replica_matches_the_leaders_after_any_faults(
         elif what == "resume":
             reader.feed.resume()
         elif what == "tell":
-            reader.feed.turn_to(leaders.tell())
+            reader.feed.set_routing_table(leaders.tell())
         elif what == "restart":
             reader.close()
             reader = Reader(leaders)
         elif what == "wait":
-            reader.wait_a_little(leaders)
+            reader.wait_briefly(leaders)
     for number, leader in enumerate(leaders.leaders):
         if leader is None:
             leaders.replace(number, rng.randrange(4))
@@ -95,7 +95,7 @@ def test_caught_up_replica_matches_the_leaders_after_any_faults(
             leader.reachable = True
     leaders.learn(1)
     leaders.seal()
-    reader.feed.turn_to(leaders.tell())
+    reader.feed.set_routing_table(leaders.tell())
     reader.feed.resume()
     reader.wait_for(leaders)
     print(reader.feed.status().counts)
@@ -148,7 +148,7 @@ def test_leaders_are_followed_over_the_network() -> None:
     with serve(held) as server:
         routing_table = RoutingTable((1, 1), (Leader(0, server.address, 1),))
         feed = LeaderFeed(routing_table, lambda *_: remote(server))
-        replica = replica_of([spec], ManualClock())
+        replica = build_replica([spec], ManualClock())
         follower = Follower(replica, feed, poll_s=3600.0)
         feed.on_new_block(follower.wake)
         with follower:
@@ -156,17 +156,17 @@ def test_leaders_are_followed_over_the_network() -> None:
             for step in range(1, 4):
                 push([held.shard], step)
                 at = held.seal().cursor
-                until(lambda at=at: _stands_at(replica, at), f"{at}")  # type: ignore[misc]
+                until(lambda at=at: _is_at_cursor(replica, at), f"{at}")  # type: ignore[misc]
             table = TABLES[0].name
             rows = replica.read({table: all_fids(table)}).rows[table]
             np.testing.assert_array_equal(rows, held.shard.pull({table: all_fids(table)})[table])
             # Nobody leads, then another one does: what is under way to the first is given up.
-            feed.turn_to(RoutingTable((1, 2), (None,)))
+            feed.set_routing_table(RoutingTable((1, 2), (None,)))
             assert 0 in feed.status().faults
-            feed.turn_to(RoutingTable((1, 3), (Leader(0, server.address, 1),)))
+            feed.set_routing_table(RoutingTable((1, 3), (Leader(0, server.address, 1),)))
             push([held.shard], 4)
             at = held.seal().cursor
-            until(lambda: _stands_at(replica, at), f"{at}")
+            until(lambda: _is_at_cursor(replica, at), f"{at}")
         feed.close()
 
 
@@ -174,9 +174,9 @@ def test_stale_routing_tables_and_different_shard_counts_are_rejected(leaders: L
     with reading(leaders) as reader:
         old = leaders.routing_table
         new = leaders.tell()
-        reader.feed.turn_to(new)
-        reader.feed.turn_to(old)
+        reader.feed.set_routing_table(new)
+        reader.feed.set_routing_table(old)
         assert reader.feed.routing_table == new
         leaders.leaders.pop()
         with pytest.raises(SpecError, match="cannot switch to 1"):
-            reader.feed.turn_to(leaders.tell())
+            reader.feed.set_routing_table(leaders.tell())

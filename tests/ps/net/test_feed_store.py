@@ -9,7 +9,7 @@ import pytest
 
 from tests.conditions import until
 from tests.ps.net.readers import WAIT_S, assert_equal, reading, stored_blocks
-from tests.ps.pieces import whole_base
+from tests.ps.pieces import assemble_base
 from trilith.base.errors import BlockGapError, ForeignBlockError, PsError
 from trilith.ps.net.feed import LeaderFeed
 from trilith.ps.net.feed_source import FallbackSource
@@ -54,7 +54,7 @@ def test_replica_catches_up_from_the_store_while_leaders_are_unreachable(
         leaders.learn(2)
         leaders.seal()
         reader.wait_for(leaders)
-        leaders.cut_off()
+        leaders.disconnect_all()
         leaders.learn(4)
         leaders.save()
         reader.wait_for(leaders)
@@ -65,7 +65,7 @@ def test_replica_catches_up_from_the_store_while_leaders_are_unreachable(
         until(lambda: set(reader.feed.status().faults) == {0, 1})
         leaders.learn(1)
         leaders.seal()
-        leaders.fix()
+        leaders.reconnect_all()
         reader.wait_for(leaders)
         assert_equal(reader.replica, leaders)
         until(lambda: not reader.feed.status().faults)
@@ -76,13 +76,13 @@ def test_blocks_evicted_from_the_leader_log_come_from_the_store(leaders: Leaders
     leaders.save()
     with reading(leaders) as reader:
         reader.wait_for(leaders)
-        leaders.cut_off()
+        leaders.disconnect_all()
         for _ in range(12):  # three times what the leaders keep
             leaders.learn(1)
             leaders.seal()
         reader.feed.close()  # as if it had hung all the while
         leaders.save()
-        leaders.fix()
+        leaders.reconnect_all()
         again = LeaderFeed(
             leaders.tell(), leaders.connect, store=stored_blocks(leaders), wait_s=WAIT_S
         )
@@ -105,16 +105,16 @@ def test_updates_missed_during_a_pause_never_come_from_the_store(leaders: Leader
         reader.feed.pause()
         leaders.learn(2)
         leaders.save()
-        leaders.cut_off()
+        leaders.disconnect_all()
         reader.feed.resume()
         for _ in range(3):
             assert reader.feed.read(0, stood[0].epoch, generation=stood[0].generation) == []
         assert reader.has(stood)
         # A prefetch from before the pause may still read the store, and then discards its result. So the
         # counts of the feed prove nothing here, but the replica must advance only once a leader is back.
-        reader.wait_a_little(leaders)
+        reader.wait_briefly(leaders)
         assert reader.has(stood)
-        leaders.fix()
+        leaders.reconnect_all()
         reader.wait_for(leaders)
         assert_equal(reader.replica, leaders)
 
@@ -132,7 +132,7 @@ def test_base_snapshot_from_the_store_reproduces_the_shard(leaders: Leaders, see
         base = stored.base(number, 2)
         assert base is not None
         copy = Shard(leaders.specs[number])
-        copy.apply(whole_base(base))
+        copy.apply(assemble_base(base))
         assert copy.digest() == shard.digest()
         assert copy.cursor == shard.cursor
         assert stored.base(number, 2, beyond=shard.cursor) is None
@@ -161,7 +161,7 @@ def test_a_standby_follows_through_the_store_and_a_leader(leaders: Leaders) -> N
                     standby.apply(block)
             except (BlockGapError, ForeignBlockError):
                 standby = Shard(leaders.specs[0])
-                standby.apply(whole_base(source.base()))
+                standby.apply(assemble_base(source.base()))
             except PsError as error:
                 print(error)
     leader.reachable = True

@@ -16,8 +16,15 @@ import grpc
 import numpy as np
 import pytest
 
-from tests.ps.net.served import DEADLINE_S, TOKEN, ConcurrentShard, remote, serve, ticketed
-from tests.ps.shards import make, make_push
+from tests.ps.net.served import (
+    DEADLINE_S,
+    TOKEN,
+    ConcurrentShard,
+    remote,
+    serve,
+    ticketed_connection,
+)
+from tests.ps.shards import make_push, make_shard
 from trilith.base.clock import SystemClock
 from trilith.base.errors import CorruptMessageError, ShapeError
 from trilith.ps.net import connection, messages, stream_port, wire
@@ -48,8 +55,10 @@ def test_token_is_checked_before_the_request_is_read(method: str) -> None:
         over.wait()
         yield from ()
 
-    with serve(ConcurrentShard(make())) as server, raw_channel(server.address) as channel:
-        call = channel.stream_stream(connection.path(method))(never(), timeout=DEADLINE_S)
+    with serve(ConcurrentShard(make_shard())) as server, raw_channel(server.address) as channel:
+        call = channel.stream_stream(connection.grpc_method_path(method))(
+            never(), timeout=DEADLINE_S
+        )
         try:
             assert call.code() is grpc.StatusCode.UNAUTHENTICATED
         finally:
@@ -76,7 +85,7 @@ def test_unauthenticated_decompression_bomb_uses_no_memory() -> None:
         with raw_channel(process.stdout.readline().strip()) as channel:
             before_kb = peak_kb()
             with pytest.raises(grpc.RpcError) as rejected:
-                channel.unary_unary(connection.path(connection.FENCE))(
+                channel.unary_unary(connection.grpc_method_path(connection.FENCE))(
                     bytes(64 << 20), timeout=DEADLINE_S, compression=grpc.Compression.Gzip
                 )
         assert rejected.value.code() is grpc.StatusCode.UNAUTHENTICATED
@@ -90,7 +99,7 @@ def test_oversized_message_is_rejected_without_crashing_the_shard(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(wire, "MOST_BYTES", 100_000)
-    with serve(ConcurrentShard(make())) as server, closing(remote(server)) as handle:
+    with serve(ConcurrentShard(make_shard())) as server, closing(remote(server)) as handle:
         for count in (100_000, 10_000):  # the request is too large, and then only the response
             with pytest.raises(ShapeError, match="use smaller batches"):
                 handle.pull({"factors": np.arange(count, dtype=np.uint64)})
@@ -113,9 +122,9 @@ def test_only_an_unused_ticket_opens_a_connection() -> None:
                 connected.sendall(part)
             return connected
 
-        with port.expecting() as (expired, _):
+        with port.expect_connection() as (expired, _):
             pass
-        with port.expecting() as (ticket, arrivals), presented(ticket) as first:
+        with port.expect_connection() as (ticket, arrivals), presented(ticket) as first:
             with arrivals.get(timeout=DEADLINE_S) as accepted:
                 assert accepted.getpeername() == first.getsockname()
             for wrong in (ticket, expired, bytes(16)):
@@ -132,7 +141,7 @@ def test_idle_connections_are_limited_in_number_and_duration(monkeypatch) -> Non
             for _ in range(4)
         )
         assert all(map(is_dropped, silent[:2]))
-        with port.expecting() as (ticket, arrivals):
+        with port.expect_connection() as (ticket, arrivals):
             known.sendall(ticket)
             arrivals.get(timeout=DEADLINE_S).close()
         clock.monotonic_s = lambda: connection.CONNECT_MS / 1_000
@@ -141,16 +150,16 @@ def test_idle_connections_are_limited_in_number_and_duration(monkeypatch) -> Non
 
 @pytest.mark.parametrize("lacks", ["nothing", "token", "certificate", "TLS"])
 def test_a_ticket_replaces_neither_the_token_nor_the_certificate(held, lacks) -> None:
-    tls = DataAccess.draw(SystemClock(), encrypt=True).tls
+    tls = DataAccess.generate(SystemClock(), encrypt=True).tls
     token = TOKEN[::-1] if lacks == "token" else TOKEN
     own = {"certificate": replace(tls, cert=None, key=None), "TLS": None}.get(lacks, tls)
     with (
         ShardDataServer(held, token=TOKEN, tls=tls) as server,
-        ticketed(server.address, tls) as connected,
+        ticketed_connection(server.address, tls) as connected,
         suppress(OSError),
         closing(Channel(connected, token.encode(), own, "127.0.0.1")) as channel,
     ):
-        channel.send([messages.push_request(make_push(1, 0, 10))])
+        channel.send([messages.encode_push_request(make_push(1, 0, 10))])
         channel.read(memoryview(bytearray(wire.FRAME.size)))
     assert len(held.pushed) == (lacks == "nothing")
 
@@ -158,9 +167,9 @@ def test_a_ticket_replaces_neither_the_token_nor_the_certificate(held, lacks) ->
 @pytest.mark.parametrize("size", [0, connection.MOST_BYTES + 1])
 def test_the_size_of_a_frame_is_checked_before_its_body_is_read(server, size) -> None:
     with (
-        ticketed(server.address) as connected,
+        ticketed_connection(server.address) as connected,
         closing(Channel(connected, TOKEN.encode(), None, "127.0.0.1")) as channel,
     ):
         channel.write(wire.FRAME.pack(size, 0))
         with pytest.raises(CorruptMessageError, match=f"declares {size:,} bytes"):
-            messages.read_receipt_response(*channel.receive())
+            messages.decode_push_response(*channel.receive())

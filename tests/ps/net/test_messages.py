@@ -16,14 +16,14 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 import trilith.base.errors as ps_errors
-from tests.faults.mutations import frame_changed
-from tests.more import more
-from tests.ps.net.frames import carried, decoded, described, frame_of, sealed
-from tests.ps.shards import make, make_push
+from tests.faults.mutations import mutate_frame
+from tests.more import extra_cases
+from tests.ps.net.frames import decoded, described, frame_of, round_trip, with_checksum
+from tests.ps.shards import make_push, make_shard
 from tests.seeds import seed_of
 from trilith.base.errors import CorruptMessageError, PsError, ShapeError, StaleGenerationError
 from trilith.ps.block.block import Cursor
-from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients, StateUpdate
+from trilith.ps.messages import Origin, PulledWeights, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.net import messages
 from trilith.ps.net.messages import TargetShard
 from trilith.ps.net.wire import FRAME, MAGIC, VERSION, MessageKind, is_pull, join_messages
@@ -86,89 +86,104 @@ def pushes(draw: st.DrawFn) -> Push:
 
 
 @st.composite
-def answers(draw: st.DrawFn) -> Pulled:
+def answers(draw: st.DrawFn) -> PulledWeights:
     tables = draw(st.dictionaries(names, st.tuples(sizes, sizes), max_size=3))
     rows = {table: floats(draw, *shape) for table, shape in tables.items()}
-    return Pulled(rows, dense_of(draw), tuple(draw(st.lists(numbers, max_size=1))))
+    return PulledWeights(rows, dense_of(draw), tuple(draw(st.lists(numbers, max_size=1))))
 
 
-def same(found: Any, expected: Any) -> bool:
+def is_bit_identical(found: Any, expected: Any) -> bool:
     """Equal bit by bit, of one dtype and shape, and in one order."""
     if isinstance(expected, dict):
-        return list(found) == list(expected) and all(same(found[k], expected[k]) for k in expected)
+        return list(found) == list(expected) and all(
+            is_bit_identical(found[k], expected[k]) for k in expected
+        )
     if isinstance(expected, np.ndarray):
         shaped = (found.dtype, found.shape) == (expected.dtype, expected.shape)
         return bool(shaped and found.tobytes() == expected.tobytes())
     if isinstance(expected, StateUpdate):
-        return all(map(same, found, expected))
+        return all(map(is_bit_identical, found, expected))
     if hasattr(expected, "__slots__"):
-        return all(same(getattr(found, k), getattr(expected, k)) for k in expected.__slots__)
+        return all(
+            is_bit_identical(getattr(found, k), getattr(expected, k)) for k in expected.__slots__
+        )
     return bool(found == expected)
 
 
 @given(pushes())
 def test_push_message_round_trips(push: Push) -> None:
-    assert same(messages.read_push_request(carried(messages.push_request(push))), push)
+    assert is_bit_identical(
+        messages.decode_push_request(round_trip(messages.encode_push_request(push))), push
+    )
 
 
 @given(st.dictionaries(names, st.lists(st.integers(0, 2**64 - 1))), st.booleans())
 def test_pull_request_round_trips(wanted: dict[str, list[int]], dense: bool) -> None:
     fids = {table: np.array(some, dtype=np.uint64) for table, some in wanted.items()}
-    found, found_dense = messages.read_pull_request(
-        carried(messages.pull_request(fids, dense=dense))
+    found, found_dense = messages.decode_pull_request(
+        round_trip(messages.encode_pull_request(fids, dense=dense))
     )
     assert found_dense == dense
-    assert same(found, fids)
+    assert is_bit_identical(found, fids)
 
 
 @given(answers())
-def test_pull_response_round_trips(pulled: Pulled) -> None:
-    assert same(messages.read_pulled_response(carried(messages.pulled_response(pulled))), pulled)
+def test_pull_response_round_trips(pulled: PulledWeights) -> None:
+    assert is_bit_identical(
+        messages.decode_pull_response(round_trip(messages.encode_pull_response(pulled))), pulled
+    )
 
 
 @given(askers, st.dictionaries(names, numbers), numbers, numbers, numbers)
 def test_small_messages_round_trip(
     requested: TargetShard, owners: dict[str, int], epoch: int, generation: int, wait_ms: int
 ) -> None:
-    fence = messages.fence_request(requested, owners)
-    assert messages.read_fence_request(fence) == (requested, owners)
-    assert messages.read_positions_request(messages.positions_request(requested)) == requested
-    assert messages.read_positions_response(messages.positions_response(owners)) == owners
-    assert messages.read_base_request(messages.base_request(requested)) == (requested, None)
-    assert messages.read_open_request(messages.open_request(requested)) == requested
+    fence = messages.encode_fence_request(requested, owners)
+    assert messages.decode_fence_request(fence) == (requested, owners)
+    assert (
+        messages.decode_positions_request(messages.encode_positions_request(requested)) == requested
+    )
+    assert messages.decode_positions_response(messages.encode_positions_response(owners)) == owners
+    assert messages.decode_base_request(messages.encode_base_request(requested)) == (
+        requested,
+        None,
+    )
+    assert messages.decode_open_request(messages.encode_open(requested)) == requested
     after = Cursor(epoch, generation)
-    read = messages.read_request(requested, after, wait_ms)
-    assert messages.read_read_request(read) == (requested, after, wait_ms, None)
-    assert messages.read_block_response(messages.block_response(epoch)) == epoch
+    read = messages.encode_read_request(requested, after, wait_ms)
+    assert messages.decode_read_request(read) == (requested, after, wait_ms, None)
+    assert messages.decode_block_response(messages.encode_block_response(epoch)) == epoch
     receipt = PushReceipt(applied=bool(epoch & 1), rows_created=epoch, rows_rejected=generation)
-    assert messages.read_receipt_response(carried(messages.receipt_response(receipt))) == receipt
-    messages.read_fenced_response(messages.fenced_response())
+    assert (
+        messages.decode_push_response(round_trip(messages.encode_push_response(receipt))) == receipt
+    )
+    messages.decode_fence_response(messages.encode_fence_response())
 
 
 ROWS = RowGradients(
     np.arange(5, dtype=np.uint64), np.ones((5, 3), np.float32), np.ones(5, np.uint32)
 )
-PUSH = messages.push_request(
+PUSH = messages.encode_push_request(
     Push((Span("p", 0, 5),), 1, rows={"t": ROWS}, dense={"b": np.ones(3, np.float32)})
 )
-FENCE = messages.fence_request(TargetShard(0, 1), {"p": 3})
+FENCE = messages.encode_fence_request(TargetShard(0, 1), {"p": 3})
 READERS: dict[MessageKind, Callable[[bytes], object]] = {
-    MessageKind.OPEN: messages.read_open_request,
-    MessageKind.OPENED: messages.read_opened_response,
-    MessageKind.FENCE: messages.read_fence_request,
-    MessageKind.POSITIONS: messages.read_positions_request,
-    MessageKind.READ: messages.read_read_request,
-    MessageKind.BASE: messages.read_base_request,
-    MessageKind.READ_SELECTED: messages.read_read_request,
-    MessageKind.BASE_SELECTED: messages.read_base_request,
-    MessageKind.FENCED: messages.read_fenced_response,
-    MessageKind.REACHED: messages.read_positions_response,
-    MessageKind.BLOCK: messages.read_block_response,
+    MessageKind.OPEN: messages.decode_open_request,
+    MessageKind.OPENED: messages.decode_open_response,
+    MessageKind.FENCE: messages.decode_fence_request,
+    MessageKind.POSITIONS: messages.decode_positions_request,
+    MessageKind.READ: messages.decode_read_request,
+    MessageKind.BASE: messages.decode_base_request,
+    MessageKind.READ_SELECTED: messages.decode_read_request,
+    MessageKind.BASE_SELECTED: messages.decode_base_request,
+    MessageKind.FENCED: messages.decode_fence_response,
+    MessageKind.REACHED: messages.decode_positions_response,
+    MessageKind.BLOCK: messages.decode_block_response,
 }
 
 
 @pytest.mark.parametrize(
-    ("data", "read"), [(frame_of(PUSH), decoded), (FENCE, messages.read_fence_request)]
+    ("data", "read"), [(frame_of(PUSH), decoded), (FENCE, messages.decode_fence_request)]
 )
 def test_any_flipped_bit_is_detected(data: bytes, read) -> None:
     read(data)
@@ -184,10 +199,10 @@ def test_truncated_or_extended_message_is_detected() -> None:
     body = frame_of(PUSH)[FRAME.size :]
     for changed in (*(body[:length] for length in range(len(body))), body + bytes(8)):
         with pytest.raises(CorruptMessageError):
-            decoded(sealed(changed))
+            decoded(with_checksum(changed))
     for changed in (*(FENCE[:length] for length in range(len(FENCE))), FENCE + bytes(8)):
         with pytest.raises(CorruptMessageError):
-            messages.read_fence_request(changed)
+            messages.decode_fence_request(changed)
 
 
 def test_connection_sends_each_layout_once_and_bounds_its_layout_cache() -> None:
@@ -196,32 +211,32 @@ def test_connection_sends_each_layout_once_and_bounds_its_layout_cache() -> None
         for count in (2, 4):
             rows = RowGradients(ROWS.fids[:count], ROWS.grads[:count], ROWS.counts[:count])
             push = Push((Span(f"p{partition}", 0, count),), 0, rows={"table": rows})
-            frame = bytes(join_messages([messages.push_request(push)], sent))
-            assert same(messages.read_push_request(*decoded(frame, layouts)), push)
+            frame = bytes(join_messages([messages.encode_push_request(push)], sent))
+            assert is_bit_identical(messages.decode_push_request(*decoded(frame, layouts)), push)
         assert b"table" not in frame
     assert len(layouts) == 64
     with pytest.raises(CorruptMessageError, match="unknown layout"):
         decoded(frame)
     with pytest.raises(CorruptMessageError, match="unknown layout 64"):
-        decoded(sealed(described([MessageKind.RECEIPT, [], []], bytes(24), number=64)))
+        decoded(with_checksum(described([MessageKind.RECEIPT, [], []], bytes(24), number=64)))
 
 
-@pytest.mark.parametrize("count", [2_000, *more([50_000])])
+@pytest.mark.parametrize("count", [2_000, *extra_cases([50_000])])
 def test_mutated_frame_is_rejected_or_leaves_the_shard_usable(count: int) -> None:
     seed = seed_of()
     print(f"seed {seed}")
-    rng, outcomes, shard = random.Random(seed), Counter(), make()  # noqa: S311
+    rng, outcomes, shard = random.Random(seed), Counter(), make_shard()  # noqa: S311
     for number in range(count):
         push = replace(make_push(1, 0, 10, partition=f"p{number}"), origin=Origin((0,), 0.5, 2))
-        pull = messages.pull_request({"factors": ROWS.fids}, dense=True)
+        pull = messages.encode_pull_request({"factors": ROWS.fids}, dense=True)
         try:
             for message in decoded(
-                frame_changed(rng.choice((messages.push_request(push), pull)), rng)
+                mutate_frame(rng.choice((messages.encode_push_request(push), pull)), rng)
             ):
                 if is_pull(message):
-                    shard.pull(messages.read_pull_request(message)[0])
+                    shard.pull(messages.decode_pull_request(message)[0])
                 else:
-                    shard.push(messages.read_push_request(message))
+                    shard.push(messages.decode_push_request(message))
             outcomes["accepted"] += 1
         except PsError as error:
             outcomes[type(error).__name__] += 1
@@ -235,7 +250,7 @@ def test_arbitrary_bytes_cause_at_most_a_rejection(kind: MessageKind, data: byte
         READERS[kind](data)
 
 
-def forged(kind: MessageKind, head: bytes) -> bytes:
+def forge_message(kind: MessageKind, head: bytes) -> bytes:
     """A message of any content whose checksum is right."""
     content = (
         struct.pack("<2sBBIQ", MAGIC, VERSION, kind, len(head), 0) + head + bytes(-len(head) % 8)
@@ -275,12 +290,12 @@ def test_well_formed_message_with_invalid_content_is_rejected(
     kind: MessageKind, at: int, odd: object
 ) -> None:
     head = list(VALID_HEADS[kind])
-    READERS[kind](forged(kind, msgpack.packb(head)))
+    READERS[kind](forge_message(kind, msgpack.packb(head)))
     # Add a field, or replace one with a value of another type.
     assume(at >= len(head) or type(odd) not in (type(head[at]), int if head[at] is None else None))
     head[at : at + 1] = [odd]
     with pytest.raises(CorruptMessageError):
-        READERS[kind](forged(kind, msgpack.packb(head)))
+        READERS[kind](forge_message(kind, msgpack.packb(head)))
 
 
 @given(st.sampled_from(sorted(READERS)), st.binary(min_size=1, max_size=40))
@@ -288,13 +303,13 @@ def test_non_msgpack_header_is_rejected(kind: MessageKind, junk: bytes) -> None:
     valid = msgpack.packb(VALID_HEADS[kind])
     for head in (valid + junk, valid[:-1], b"\xc1" + junk):  # msgpack never uses 0xc1
         with pytest.raises(CorruptMessageError, match="not valid msgpack"):
-            READERS[kind](forged(kind, head))
+            READERS[kind](forge_message(kind, head))
 
 
-def pulled_with(arrays: list[list[object]], dimensions: list[int]) -> Pulled:
+def pulled_with(arrays: list[list[object]], dimensions: list[int]) -> PulledWeights:
     head = struct.pack(f"<q{len(dimensions)}q", 0, *dimensions)
-    frame = sealed(described([MessageKind.PULLED, [], arrays], head))
-    return messages.read_pulled_response(*decoded(frame))
+    frame = with_checksum(described([MessageKind.PULLED, [], arrays], head))
+    return messages.decode_pull_response(*decoded(frame))
 
 
 @pytest.mark.parametrize(
@@ -322,25 +337,25 @@ def test_sizes_inconsistent_with_the_payload_are_rejected(arrays, dimensions) ->
     [(3, -1), (4, -1), (5, -1), (5, 1 << 17), (6, 1.5), (6, np.nan), (7, -1), (7, 6)],
 )
 def test_a_push_with_an_invalid_token_origin_or_span_is_rejected(at: int, value: float) -> None:
-    message = carried(PUSH)
+    message = round_trip(PUSH)
     changed = (*message.numbers[:at], value, *message.numbers[at + 1 :])
     with pytest.raises(CorruptMessageError):
-        messages.read_push_request(message._replace(numbers=changed))
+        messages.decode_push_request(message._replace(numbers=changed))
 
 
 @pytest.mark.parametrize("group", [0, 1, 2, 3, 5, 6])
 def test_push_with_an_array_that_belongs_to_no_table_is_rejected(group: int) -> None:
-    message = carried(PUSH)
+    message = round_trip(PUSH)
     message.groups[group]["other"] = ROWS.fids
     with pytest.raises(CorruptMessageError):
-        messages.read_push_request(message)
+        messages.decode_push_request(message)
 
 
 def test_unsupported_protocol_version_is_rejected_and_reported() -> None:
     other = bytearray(FENCE)
     other[2] = VERSION + 1
     with pytest.raises(CorruptMessageError, match="the same release"):
-        messages.read_fence_request(bytes(other))
+        messages.decode_fence_request(bytes(other))
 
 
 def test_arrays_of_the_wrong_kind_are_not_sent() -> None:
@@ -354,15 +369,15 @@ def test_arrays_of_the_wrong_kind_are_not_sent() -> None:
         RowGradients(fids, grads[:, 0], counts),
     ):
         with pytest.raises(ShapeError):
-            messages.push_request(Push((Span("p", 0, 1),), 0, rows={"t": rows}))
+            messages.encode_push_request(Push((Span("p", 0, 1),), 0, rows={"t": rows}))
     with pytest.raises(ShapeError):
-        messages.push_request(Push((Span("p", 0, 1 << 70),), 0))
+        messages.encode_push_request(Push((Span("p", 0, 1 << 70),), 0))
 
 
 def test_strided_arrays_arrive_in_order() -> None:
     grads = np.arange(30, dtype=np.float32).reshape(3, 10).T[::2]
     push = Push((Span("p", 0, 1),), 0, rows={"t": RowGradients(ROWS.fids, grads, ROWS.counts)})
-    found = messages.read_push_request(carried(messages.push_request(push)))
+    found = messages.decode_push_request(round_trip(messages.encode_push_request(push)))
     assert np.array_equal(found.rows["t"].grads, grads)
 
 
@@ -382,8 +397,8 @@ def every_error() -> list[PsError]:
 @pytest.mark.parametrize("error", every_error(), ids=lambda error: type(error).__name__)
 def test_errors_keep_their_attributes_over_the_wire(error: PsError) -> None:
     for read, sent in (
-        (messages.read_fenced_response, messages.rejection(error)),
-        (messages.read_receipt_response, carried(messages.packed_rejection(error))),
+        (messages.decode_fence_response, messages.encode_error_response(error)),
+        (messages.decode_push_response, round_trip(messages.pack_error_response(error))),
     ):
         with pytest.raises(PsError) as raised:
             read(sent)
@@ -393,7 +408,7 @@ def test_errors_keep_their_attributes_over_the_wire(error: PsError) -> None:
 
 
 def test_every_response_decoder_raises_the_error_of_a_rejection() -> None:
-    rejected = messages.rejection(StaleGenerationError("p", 3, 2))
+    rejected = messages.encode_error_response(StaleGenerationError("p", 3, 2))
     for kind, read in READERS.items():
         if kind >= MessageKind.PULLED:
             with pytest.raises(StaleGenerationError):

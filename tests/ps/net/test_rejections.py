@@ -16,7 +16,7 @@ import pytest
 from tests.ps.net.served import DEADLINE_S
 from trilith.base.machine import thread_names
 from trilith.base.rpc.arrivals import REJECTION
-from trilith.base.rpc.backlog import Backlog
+from trilith.base.rpc.backlog import BacklogEstimator
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
 from trilith.base.rpc.stream_window import NetworkThreads
 from trilith.base.rpc.tracing import _ServerTracing
@@ -63,7 +63,7 @@ def test_call_that_would_miss_its_deadline_is_rejected_immediately(
     gate, rejected = threading.Event(), list[grpc.StatusCode]()
     with served(gate, rejected) as request:
         patient = [request(bytes([number])) for number in range(3)]
-        monkeypatch.setattr(Backlog, "wait_s", 1e6)
+        monkeypatch.setattr(BacklogEstimator, "wait_s", 1e6)
         with pytest.raises(
             grpc.RpcError, match="try another server, or reduce the request rate"
         ) as error:
@@ -96,12 +96,12 @@ def test_network_threads_get_their_scheduling_policy_restored() -> None:
     with served(gate, []) as request:
         assert request(b"").result() == b""
         earlier = NetworkThreads()  # an overloaded server of another test may have left its policy
-        earlier.read_in_batches()
-        earlier.read_at_once()
+        earlier.use_batch_scheduling()
+        earlier.use_default_scheduling()
         threads, known, before = NetworkThreads(), set(thread_names()), batched()
-        threads.read_in_batches()
+        threads.use_batch_scheduling()
         assert batched() - before
-        threads.read_at_once()
+        threads.use_default_scheduling()
         assert batched() & known <= before
 
 
@@ -111,7 +111,7 @@ def test_exited_thread_does_not_prevent_batch_scheduling_of_other_threads(monkey
     names = dict.fromkeys((ended, own), "event_engine")
     monkeypatch.setattr("trilith.base.rpc.stream_window.thread_names", lambda: names)
     threads = NetworkThreads()
-    threads.read_in_batches()
+    threads.use_batch_scheduling()
     policy = os.sched_getscheduler(own)
-    threads.read_at_once()
+    threads.use_default_scheduling()
     assert (policy, os.sched_getscheduler(own)) == (os.SCHED_BATCH, os.SCHED_OTHER)

@@ -21,7 +21,7 @@ from tests.ps.net.served import (
     remote,
     serve,
 )
-from tests.ps.shards import SPEC, make, make_push
+from tests.ps.shards import SPEC, make_push, make_shard
 from trilith.base.clock import SystemClock
 from trilith.base.errors import (
     NonFiniteGradientError,
@@ -110,7 +110,7 @@ def test_in_flight_pushes_are_applied_in_submission_order(
     collecting.start()
     collecting.join(DEADLINE_S)
     assert [push.spans for push in held.pushed] == [push.spans for push in pushes]
-    reference = make()
+    reference = make_shard()
     assert receipts == [reference.push(push) for push in pushes][::-1]
     assert held.shard.digest() == reference.digest()
 
@@ -171,20 +171,20 @@ def test_a_bundled_pull_shares_the_round_trip_of_a_push_and_sees_its_result(
 
     handle.pull_dense()  # a new connection sends whatever is queued
     monkeypatch.setattr(wire, "split_messages", recorded)
-    client, expected = RoutingClient([handle]), make()
-    with client.bundled():
+    client, expected = RoutingClient([handle]), make_shard()
+    with client.coalesce_requests():
         push = client.begin_push(make_push(1, 0, 10))
         pull = client.begin_pull(EVERYTHING, dense=True)
     assert push.result() == expected.push(make_push(1, 0, 10))
     assert (pull.result().rows["factors"] == expected.pull(EVERYTHING)["factors"]).all()
-    with client.bundled():
+    with client.coalesce_requests():
         alone = client.begin_push(make_push(1, 10, 20))
     assert alone.result().applied
     assert [len(bundle) for bundle in bundles] == [2, 2, 1, 1]  # requests, then responses
 
 
 def test_a_push_is_acknowledged_even_if_the_pull_in_its_bundle_is_rejected(handle) -> None:
-    handle.hold()
+    handle.start_buffering()
     push = handle.begin_push(make_push(1, 0, 10))
     with pytest.raises(UnknownTableError):
         handle.begin_pull({"nobody": EVERYTHING["linear"]}, dense=True).result()
@@ -194,7 +194,7 @@ def test_a_push_is_acknowledged_even_if_the_pull_in_its_bundle_is_rejected(handl
 
 @pytest.mark.parametrize("encrypt", [False, True])
 def test_frames_larger_than_the_socket_buffers_pass_in_both_directions(held, encrypt) -> None:
-    tls = DataAccess.draw(SystemClock(), encrypt=encrypt).tls
+    tls = DataAccess.generate(SystemClock(), encrypt=encrypt).tls
     fids = {"factors": np.arange(1_500_000, dtype=np.uint64)}
     with (
         ShardDataServer(held, token=TOKEN, tls=tls) as server,
@@ -202,14 +202,14 @@ def test_frames_larger_than_the_socket_buffers_pass_in_both_directions(held, enc
     ):
         pulls = [handle.begin_pull(fids, dense=True) for _ in range(2)]
         assert handle.push(make_push(1, 0, 10)).applied
-        expected = make().pull(fids)["factors"]
+        expected = make_shard().pull(fids)["factors"]
         assert all(np.array_equal(pull.result().rows["factors"], expected) for pull in pulls)
 
 
 def test_large_pulled_rows_are_writable(handle) -> None:
     fids = {"factors": np.arange(20_000, dtype=np.uint64)}
     rows = handle.pull(fids)["factors"]
-    rows -= make().pull(fids)["factors"]
+    rows -= make_shard().pull(fids)["factors"]
     assert not rows.any()
 
 
@@ -217,7 +217,7 @@ def test_arrays_can_be_reused_once_a_push_has_started(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
     held.gate.clear()
-    push, expected = make_push(1, 0, 10), make()
+    push, expected = make_push(1, 0, 10), make_shard()
     expected.push(push)
     in_flight = handle.begin_push(push)
     for part in push.rows.values():
@@ -268,7 +268,7 @@ def test_shard_rejections_are_raised_with_their_original_type(
         handle.push(Push((Span("p", 0, 1),), 0, rows={"linear": full}))
     assert (rejected.value.table, rejected.value.capacity_rows) == ("linear", 500)
     assert handle.positions() == {}
-    assert held.shard.digest() == make().digest()
+    assert held.shard.digest() == make_shard().digest()
 
 
 def test_fence_rejects_former_partition_owners(held: ConcurrentShard, handle: RemoteShard) -> None:

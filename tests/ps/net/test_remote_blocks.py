@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from tests.ps.net.served import DEADLINE_S, ConcurrentShard, remote, serve
-from tests.ps.pieces import whole_base
-from tests.ps.shards import SPEC, make, make_push
+from tests.ps.pieces import assemble_base
+from tests.ps.shards import SPEC, make_push, make_shard
 from trilith.base.errors import BlockGapError, NotLeadingError, ShardUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
@@ -35,7 +35,7 @@ def test_former_leader_still_serves_its_blocks(held: ConcurrentShard, handle: Re
         handle.push(make_push(1, 10, 20))
     assert raised.value.requested == "push"
     assert [block.epoch for block in handle.read(Cursor(0, 0), 0.0)] == [1]
-    assert whole_base(handle.base()).epoch == 1
+    assert assemble_base(handle.base()).epoch == 1
 
 
 def test_remotely_read_blocks_reproduce_the_shard(
@@ -44,10 +44,10 @@ def test_remotely_read_blocks_reproduce_the_shard(
     for step in range(5):
         handle.push(make_push(1, step * 10, step * 10 + 10))
         held.seal()
-    reader, from_base = make(), make()
+    reader, from_base = make_shard(), make_shard()
     for block in handle.read(reader.cursor, 0.0):
         assert reader.apply(block)
-    assert from_base.apply(whole_base(handle.base()))
+    assert from_base.apply(assemble_base(handle.base()))
     assert reader.digest() == from_base.digest() == held.shard.digest()
     assert handle.read(reader.cursor, 0.0) == []
     held.log = BlockLog()  # as after many more blocks
@@ -68,7 +68,7 @@ def test_block_larger_than_the_chunk_size_arrives_intact() -> None:
         handle.push(Push((Span("p", 0, 1),), 0, rows={"factors": rows}))
         held.seal()
         reader = Shard(spec)
-        assert reader.apply(whole_base(handle.base()))
+        assert reader.apply(assemble_base(handle.base()))
     assert reader.digest() == held.shard.digest()
 
 

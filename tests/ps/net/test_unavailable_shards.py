@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 import pytest
 
 from tests.conditions import until
-from tests.ports import rejecting
+from tests.ports import refusing_address
 from tests.processes import Forked
 from tests.ps.net import serving_process
 from tests.ps.net.served import (
@@ -46,7 +46,7 @@ pytestmark = pytest.mark.system
 T = TypeVar("T")
 
 
-def answered_in_time(call: Callable[[], T]) -> T:
+def retry_until_available(call: Callable[[], T]) -> T:
     """What it returns once somebody answers."""
     clock = SystemClock()
     until_s = clock.monotonic_s() + DEADLINE_S
@@ -90,7 +90,7 @@ def test_unresponsive_shard_times_out_at_the_deadline(
         assert clock.monotonic_s() - begin_s < DEADLINE_S / 2
         assert handle.is_unavailable
         held.gate.set()
-        answered_in_time(lambda: handle.pull(EVERYTHING))
+        retry_until_available(lambda: handle.pull(EVERYTHING))
         assert not handle.is_unavailable
 
 
@@ -110,10 +110,10 @@ def test_a_silent_shard_gets_no_more_time_after_the_deadline(held, monkeypatch, 
     """A worker waits for its shards in turn, so extra time would add up."""
     clock = SystemClock()
     late = SimpleNamespace(monotonic_s=clock.monotonic_s)
-    tls = DataAccess.draw(clock, encrypt=hangs_in == "encrypted push").tls
+    tls = DataAccess.generate(clock, encrypt=hangs_in == "encrypted push").tls
     held.gate.clear()
     if hangs_in == "open":
-        monkeypatch.setattr(messages, "read_open_request", lambda _: held.gate.wait(DEADLINE_S))
+        monkeypatch.setattr(messages, "decode_open_request", lambda _: held.gate.wait(DEADLINE_S))
     with ShardDataServer(held, token=TOKEN, tls=tls) as server:
         handle = RemoteShard(
             server.address, 0, 1, token=TOKEN, tls=tls, clock=late, deadline_s=DEADLINE_S
@@ -149,7 +149,7 @@ def test_a_connection_that_the_shard_lost_is_reported_with_the_reason(handle) ->
 
 def test_shard_that_hangs_after_connecting_times_out_at_the_deadline(held, server) -> None:
     with closing(remote(server, deadline_s=0.3)) as handle:
-        answered_in_time(handle.pull_dense)
+        retry_until_available(handle.pull_dense)
         held.gate.clear()
         with pytest.raises(ShardUnavailableError, match=r"0\.3 s"):
             handle.push(make_push(1, 0, 10))
@@ -228,7 +228,7 @@ def test_client_reconnects_to_a_restarted_process(held: ConcurrentShard) -> None
         with pytest.raises(ShardUnavailableError):
             handle.push(make_push(1, 10, 20))
         with ShardDataServer(held, token=TOKEN, port=port):
-            receipt = answered_in_time(lambda: handle.push(make_push(1, 10, 20)))
+            receipt = retry_until_available(lambda: handle.push(make_push(1, 10, 20)))
             assert receipt.applied
             assert not handle.is_unavailable
 
@@ -260,22 +260,26 @@ def test_a_worker_stops_connecting_once_the_leader_is_replaced() -> None:
         connections = LeaderConnections(
             lambda to, shards: RemoteShard(to.address, 0, shards, token=TOKEN, clock=SystemClock())
         )
-        with connections.connecting([leader]) as (handle,):
+        with connections.cancelable_handles([leader]) as (handle,):
             pull = handle.begin_pull(EVERYTHING, dense=True)
-            connections.abandon_replaced(RoutingTable((1, 1), (leader,)))
+            connections.close_replaced(RoutingTable((1, 1), (leader,)))
             assert pull.outcome is None
-            connections.abandon_replaced(RoutingTable((1, 2), (None,)))
+            connections.close_replaced(RoutingTable((1, 2), (None,)))
             with pytest.raises(ShardUnavailableError, match="closed"):
                 pull.result()
 
 
 def test_worker_tracks_every_unresponsive_shard(server: ShardDataServer) -> None:
-    leaders = [Leader(0, server.address, 1), Leader(1, rejecting(), 1), Leader(2, rejecting(), 1)]
+    leaders = [
+        Leader(0, server.address, 1),
+        Leader(1, refusing_address(), 1),
+        Leader(2, refusing_address(), 1),
+    ]
     connections = LeaderConnections(
         lambda to, _: RemoteShard(to.address, 0, 1, token=TOKEN, clock=SystemClock())
     )
     with closing(connections):
-        for handle in connections.to(leaders):
+        for handle in connections.handles_for(leaders):
             with suppress(ShardUnavailableError):
                 handle.positions()
-        assert connections.unavailable() == [1, 2]
+        assert connections.unavailable_shards() == [1, 2]

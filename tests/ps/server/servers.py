@@ -13,7 +13,7 @@ from trilith.base.errors import ShardUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.server.shard_server import ShardServer
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.manifest import Manifest, ShardChain, encode_manifest
 from trilith.ps.store.names import manifest_name
 from trilith.ps.store.opening import open_location
@@ -42,12 +42,12 @@ class Wire:
 
     def read(self, after: Cursor, wait_s: float) -> list[Block]:
         server = self._server()
-        server.check(*self._of, "read")
+        server.check_can_serve(*self._of, "read")
         return [decode_block(encode_block(block)) for block in server.read(after, min(wait_s, 0.1))]
 
     def base(self) -> Iterator[Block]:
         server = self._server()
-        server.check(*self._of, "base")
+        server.check_can_serve(*self._of, "base")
         return (decode_block(encode_block(piece)) for piece in server.base())
 
     def close(self) -> None:
@@ -99,7 +99,7 @@ class World:
         return self.manifests[-1] if self.manifests else None
 
     @property
-    def stands(self) -> Cursor:
+    def store_cursor(self) -> Cursor:
         """Where the store is."""
         return self.newest.shards[0].cursor if self.newest else Cursor(0, 0)
 
@@ -107,11 +107,11 @@ class World:
         self.generation += 1
         server.lead(1, self.generation, epoch=self.epoch)
 
-    def started(self, address: str, limits: ShardServerLimits | None = None) -> ShardServer:
+    def start_leader(self, address: str, limits: ShardServerLimits | None = None) -> ShardServer:
         """A shard server that leads, from the newest checkpoint."""
         server = self.server(address, limits)
         server.restore(1, self.spec, 1, self.newest)
-        self.sealed = self.stands
+        self.sealed = self.store_cursor
         self.lead(server)
         return server
 
@@ -132,14 +132,14 @@ class World:
 
     def save(self, server: ShardServer) -> SavedBlock:
         """Save, and commit what was saved."""
-        saved = server.save(1, self.stands)
+        saved = server.save(1, self.store_cursor)
         if not saved.quiet:
             self.commit(saved)
         return saved
 
     def commit(self, saved: SavedBlock) -> Manifest:
         before = self.newest.shards[0] if self.newest else ShardChain(0, None, ())
-        assert saved.head.follows == before.cursor
+        assert saved.head.previous_cursor == before.cursor
         chain = replace(
             before,
             blocks=(*before.blocks, saved.head.cursor),
@@ -148,7 +148,7 @@ class World:
         manifest = Manifest(
             at=Cursor(saved.head.epoch, self.generation),
             model=self.spec.model,
-            description=describe([self.spec]),
+            description=describe_model([self.spec]),
             shards=(chain,),
             positions=dict(saved.head.positions),
             event_ts_us=saved.head.event_ts_us,
@@ -162,20 +162,20 @@ class World:
 
     def restored(self, manifest: Manifest | None = None) -> Shard:
         """What the store has."""
-        from trilith.ps.server.shard_restore import restored_shard
+        from trilith.ps.server.shard_restore import restore_shard
 
-        return restored_shard(lambda: self.location, manifest or self.newest, self.spec, 1)
+        return restore_shard(lambda: self.location, manifest or self.newest, self.spec, 1)
 
 
 def push(server: ShardServer, seed: int, step: int, *, generation: int = 0) -> bool:
     return server.push(make_push(seed, step, step + 1, generation=generation)).applied
 
 
-def caught_up(standby: ShardServer, at: Cursor) -> None:
+def wait_for_catch_up(standby: ShardServer, at: Cursor) -> None:
     until(lambda: standby.hello().cursor == at, lambda: f"standby at {at}, it is {standby.hello()}")
 
 
-def joined(standby: ShardServer, world: World, leader: ShardServer) -> None:
+def seal_until_synced(standby: ShardServer, world: World, leader: ShardServer) -> None:
     """Seal, as a coordinator does time and again, until a standby has come to the leader's side."""
     clock, waiting = SystemClock(), threading.Event()
     until_s = clock.monotonic_s() + DEADLINE_S

@@ -53,7 +53,7 @@ def test_shard_server_matches_a_plain_shard_under_any_schedule(
     with tempfile.TemporaryDirectory() as folder:
         world = World(Path(folder))
         server, shard, step = (
-            world.started("a", ShardServerLimits(unsaved_blocks=blocks)),
+            world.start_leader("a", ShardServerLimits(unsaved_blocks=blocks)),
             Shard(SPEC),
             0,
         )
@@ -69,12 +69,12 @@ def test_shard_server_matches_a_plain_shard_under_any_schedule(
                 case "save":
                     at = world.seal(server)
                     result = world.save(server)
-                    assert result.head.follows <= result.head.cursor == at or result.quiet
+                    assert result.head.previous_cursor <= result.head.cursor == at or result.quiet
                     saved = shard.digest()
                 case "unheard save":
-                    server.save(1, world.stands)
+                    server.save(1, world.store_cursor)
                 case "restore":
-                    server = world.started("a", ShardServerLimits(unsaved_blocks=blocks))
+                    server = world.start_leader("a", ShardServerLimits(unsaved_blocks=blocks))
                     assert server.digest() == saved
                     for again in range(server.positions().get("p", 0), step):
                         assert push(server, seed, again)
@@ -96,7 +96,7 @@ def test_server_without_a_shard_rejects_all_operations(world: World) -> None:
         lambda: server.pull({}, dense=True),
         lambda: server.push(make_push(1, 0, 1)),
         server.positions,
-        lambda: server.check(0, 1, "read"),
+        lambda: server.check_can_serve(0, 1, "read"),
         lambda: server.seal(1, 1, 0),
     ):
         with pytest.raises(NotLeadingError, match="holds no shard"):
@@ -110,32 +110,32 @@ def test_only_the_leader_accepts_pulls_and_pushes(world: World) -> None:
     assert server.restore(1, SPEC, 1, None).role == "following"
     with pytest.raises(NotLeadingError):
         push(server, 1, 0)
-    server.check(0, 1, "read")
+    server.check_can_serve(0, 1, "read")
     with pytest.raises(NotLeadingError):
-        server.check(0, 1, "push")
+        server.check_can_serve(0, 1, "push")
     world.lead(server)
-    server.check(0, 1, "push")
+    server.check_can_serve(0, 1, "push")
     assert push(server, 1, 0)
     assert server.step_down(1).role == "following"
     for requested in ("pull", "push", "positions", "fence"):
         with pytest.raises(NotLeadingError):
-            server.check(0, 1, requested)
+            server.check_can_serve(0, 1, requested)
     with pytest.raises(NotLeadingError):
         server.positions()
     world.lead(server)
     assert server.positions() == {"p": 1}
     with pytest.raises(NotLeadingError, match="shard 1 of 2"):
-        server.check(1, 2, "read")
+        server.check_can_serve(1, 2, "read")
     # What was meant for a leader that has been restored since, in this very process.
     generation = server.hello().cursor.generation  # type: ignore[union-attr]
-    server.check(0, 1, "push", generation)
-    server.check(0, 1, "read", generation - 1)
+    server.check_can_serve(0, 1, "push", generation)
+    server.check_can_serve(0, 1, "read", generation - 1)
     with pytest.raises(NotLeadingError, match=f"leader has fencing token {generation}"):
-        server.check(0, 1, "push", generation - 1)
+        server.check_can_serve(0, 1, "push", generation - 1)
 
 
 def test_lead_command_is_idempotent_within_a_generation(world: World) -> None:
-    server = world.started("a")
+    server = world.start_leader("a")
     push(server, 1, 0)
     before = server.hello()
     server.lead(1, world.generation, epoch=50)
@@ -145,7 +145,7 @@ def test_lead_command_is_idempotent_within_a_generation(world: World) -> None:
 
 
 def test_a_command_of_an_earlier_term_is_rejected(world: World) -> None:
-    server = world.started("a")
+    server = world.start_leader("a")
     push(server, 1, 0)
     assert server.step_down(5).role == "following"
     before = server.digest()
@@ -166,12 +166,12 @@ def test_a_command_of_an_earlier_term_is_rejected(world: World) -> None:
 
 
 def test_fence_survives_failover_and_restore(world: World) -> None:
-    server = world.started("a")
+    server = world.start_leader("a")
     push(server, 1, 0, generation=1)
     server.fence({"p": 7})
     world.seal(server)
     world.save(server)
-    again = world.started("b")
+    again = world.start_leader("b")
     for instance in (server, again):
         with pytest.raises(StaleGenerationError):
             push(instance, 1, 1, generation=6)
@@ -179,27 +179,27 @@ def test_fence_survives_failover_and_restore(world: World) -> None:
 
 
 def test_sealed_epoch_is_not_sealed_again(world: World) -> None:
-    server = world.started("a")
+    server = world.start_leader("a")
     push(server, 1, 0)
     assert server.seal(1, 5, 0) == server.seal(1, 5, 0) == server.seal(1, 3, 0) == Cursor(5, 1)
     [block] = server.read(Cursor(0, 0), 0.0)
-    assert (block.cursor, block.follows) == (Cursor(5, 1), Cursor(0, 0))
+    assert (block.cursor, block.previous_cursor) == (Cursor(5, 1), Cursor(0, 0))
 
 
 def test_saving_with_a_gap_to_the_store_raises(world: World) -> None:
-    server = world.started("a")
+    server = world.start_leader("a")
     push(server, 1, 0)
     world.seal(server)
     world.save(server)
     world.seal(server)
     for wrong in (Cursor(1, 0), Cursor(3, 1), Cursor(0, 0)):
-        server.save(1, world.stands)
+        server.save(1, world.store_cursor)
         with pytest.raises(BlockGapError):
             server.save(1, wrong)
 
 
 def test_server_supports_expiry_and_row_inspection(world: World) -> None:
-    server = world.started("a")
+    server = world.start_leader("a")
     for step in range(3):
         push(server, 1, step)
     [row] = server.inspect_fid(3, "linear")

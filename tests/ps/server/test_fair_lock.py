@@ -24,7 +24,7 @@ def test_lock_is_granted_in_request_order() -> None:
         thread = threading.Thread(target=wait, args=(number,))
         thread.start()
         threads.append(thread)
-        until(lambda: len(turns._waiting) == len(threads), lambda: "a thread in the queue")
+        until(lambda: len(turns._waiters) == len(threads), lambda: "a thread in the queue")
     # Letting go and asking again at once overtakes nobody.
     turns.release()
     turns.acquire()

@@ -10,26 +10,26 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.ps.server.servers import World, caught_up, push
+from tests.ps.server.servers import World, push, wait_for_catch_up
 from tests.ps.shards import SPEC, make_push
 from trilith.base.errors import SpecError, StaleGenerationError, StaleTermError
 from trilith.ps.block.block import Cursor
 from trilith.ps.shard.shard import Shard
 
 if TYPE_CHECKING:
-    from trilith.ps.server.port import RolledBack
+    from trilith.ps.server.port import RollbackResult
 
 
-def grown(world: World, saves: int, seed: int = 1) -> None:
+def train_leader(world: World, saves: int, seed: int = 1) -> None:
     """A leader "a" that has saved after each of so many pushes."""
-    leader = world.started("a")
+    leader = world.start_leader("a")
     for step in range(saves):
         push(leader, seed, step)
         world.seal(leader)
         world.save(leader)
 
 
-def roll_back(world: World, to: int) -> RolledBack:
+def roll_back(world: World, to: int) -> RollbackResult:
     world.generation += 1
     present = world.manifests[-1]
     return world.servers["a"].roll_back(
@@ -54,20 +54,20 @@ def test_rollback_returns_all_shard_copies_to_the_checkpoint(
     """
     with tempfile.TemporaryDirectory() as folder:
         world = World(Path(folder))
-        grown(world, saves, seed)
+        train_leader(world, saves, seed)
         leader, to = world.servers["a"], min(to, saves - 2)
         standby, reader = world.standby("b", leader), Shard(SPEC)
         for _ in range(quiet):
             world.seal(leader)
         for block in leader.read(reader.cursor, 0.0):
             reader.apply(block)
-        caught_up(standby, world.sealed)
+        wait_for_catch_up(standby, world.sealed)
         gone = roll_back(world, to)
         expected = world.restored(world.manifests[to])
         assert leader.digest() == expected.digest()
         assert gone.rows_changed > 0
-        assert go_back_again(world, to) == gone
-        caught_up(standby, world.seal(leader))
+        assert repeat_rollback(world, to) == gone
+        wait_for_catch_up(standby, world.seal(leader))
         for block in leader.read(reader.cursor, 0.0):
             reader.apply(block)
         assert standby.digest() == reader.digest() == leader.digest() == expected.digest()
@@ -81,7 +81,7 @@ def test_rollback_returns_all_shard_copies_to_the_checkpoint(
         world.close()
 
 
-def go_back_again(world: World, to: int) -> RolledBack:
+def repeat_rollback(world: World, to: int) -> RollbackResult:
     """The same command once more."""
     return world.servers["a"].roll_back(
         1, world.manifests[to], world.manifests[-1], world.generation, epoch=world.epoch
@@ -89,7 +89,7 @@ def go_back_again(world: World, to: int) -> RolledBack:
 
 
 def test_rollback_with_unsaved_updates_is_rejected(world: World) -> None:
-    grown(world, 3)
+    train_leader(world, 3)
     leader = world.servers["a"]
     push(leader, 1, 3)
     before = leader.digest()
@@ -100,7 +100,7 @@ def test_rollback_with_unsaved_updates_is_rejected(world: World) -> None:
 
 
 def test_rollback_requires_a_newer_generation_and_term(world: World) -> None:
-    grown(world, 3)
+    train_leader(world, 3)
     leader = world.servers["a"]
     before = leader.digest()
     with pytest.raises(SpecError, match="higher"):
@@ -113,7 +113,7 @@ def test_rollback_requires_a_newer_generation_and_term(world: World) -> None:
 
 
 def test_rollback_preserves_partition_fences(world: World) -> None:
-    grown(world, 2)
+    train_leader(world, 2)
     leader = world.servers["a"]
     leader.fence({"p": 6})
     roll_back(world, 0)
@@ -124,9 +124,9 @@ def test_rollback_preserves_partition_fences(world: World) -> None:
 
 def test_restored_shard_can_be_rolled_back(world: World) -> None:
     """The leader died just before: its successor from the store stands at the present, too."""
-    grown(world, 4)
+    train_leader(world, 4)
     world.kill(world.servers["a"])
-    leader = world.started("a")
+    leader = world.start_leader("a")
     roll_back(world, 1)
     at = world.seal(leader)
     assert world.save(leader).head.cursor == at

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.faults.marks import Mark, marks_in
-from tests.ps.server.servers import World, caught_up, push
+from tests.ps.server.servers import World, push, wait_for_catch_up
 from tests.ps.shards import SPEC, make_push
 from trilith.ps.shard.shard import Shard
 
@@ -25,7 +25,7 @@ class StoppedError(Exception):
 
 
 @contextmanager
-def stopping_before(mark: Mark) -> Iterator[list[Mark]]:
+def interrupt_before(mark: Mark) -> Iterator[list[Mark]]:
     """This thread is stopped when it comes to a step; in the list if it came there."""
     file, came = mark.source, list[Mark]()
 
@@ -64,15 +64,15 @@ def learn_again(server: ShardServer, steps: int) -> None:
 @pytest.mark.system
 @pytest.mark.parametrize("mark", SAVING, ids=str)
 def test_leader_crash_at_any_seal_or_save_step_is_recoverable(world: World, mark: Mark) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
-    caught_up(standby, world.seal(leader))
+    wait_for_catch_up(standby, world.seal(leader))
     world.save(leader)
     push(leader, 1, 1)
-    with stopping_before(mark) as came:
+    with interrupt_before(mark) as came:
         world.seal(leader)
-        leader.save(1, world.stands)
+        leader.save(1, world.store_cursor)
     assert came
     world.kill(leader)
     world.lead(standby)
@@ -84,12 +84,12 @@ def test_leader_crash_at_any_seal_or_save_step_is_recoverable(world: World, mark
 
 @pytest.mark.parametrize("mark", SAVING, ids=str)
 def test_interrupted_seal_and_save_can_be_retried(world: World, mark: Mark) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     reader = Shard(SPEC)
     push(leader, 1, 0)
-    with stopping_before(mark) as came:
+    with interrupt_before(mark) as came:
         world.seal(leader)
-        leader.save(1, world.stands)
+        leader.save(1, world.store_cursor)
     assert came
     push(leader, 1, 1)
     world.seal(leader)
@@ -105,27 +105,27 @@ def test_interrupted_seal_and_save_can_be_retried(world: World, mark: Mark) -> N
 def test_interrupted_follow_lead_and_rollback_can_be_retried(world: World, mark: Mark) -> None:
     """One after another in every world, so that each step is come to."""
     came: list[Mark] = []
-    leader = world.started("a")
+    leader = world.start_leader("a")
     for step in range(3):
         push(leader, 1, step)
         world.seal(leader)
         world.save(leader)
     standby = world.server("b")
-    with stopping_before(mark) as found:
+    with interrupt_before(mark) as found:
         world.follow(standby, leader)
     came += found
     world.follow(standby, leader)
     # Told again when the store is further on.
     push(leader, 1, 3)
-    caught_up(standby, world.seal(leader))
+    wait_for_catch_up(standby, world.seal(leader))
     world.save(leader)
-    with stopping_before(mark) as found:
+    with interrupt_before(mark) as found:
         world.follow(standby, leader)
     came += found
     world.follow(standby, leader)
     world.kill(leader)
     world.generation += 1
-    with stopping_before(mark) as found:
+    with interrupt_before(mark) as found:
         standby.lead(1, world.generation, epoch=world.epoch)
     came += found
     standby.lead(1, world.generation, epoch=world.epoch)
@@ -135,7 +135,7 @@ def test_interrupted_follow_lead_and_rollback_can_be_retried(world: World, mark:
     world.save(standby)
     world.generation += 1
     back = (world.manifests[1], world.manifests[-1], world.generation)
-    with stopping_before(mark) as found:
+    with interrupt_before(mark) as found:
         standby.roll_back(1, *back, epoch=world.epoch)
     came += found
     standby.roll_back(1, *back, epoch=world.epoch)

@@ -6,15 +6,15 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from tests.ps.server.servers import caught_up, push
-from tests.ps.server.test_going_back import grown, roll_back
+from tests.ps.server.servers import push, wait_for_catch_up
+from tests.ps.server.test_going_back import roll_back, train_leader
 from tests.ps.shards import SPEC
 from tests.ps.store.models import Job, specs
 from trilith.base.errors import CorruptFileError, SpecError
 from trilith.ps.block import codec
 from trilith.ps.server import rollback
 from trilith.ps.server.concurrent_shard import ShardServerLimits
-from trilith.ps.server.port import RolledBack
+from trilith.ps.server.port import RollbackResult
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store import block_file
 from trilith.ps.store.compaction import compact
@@ -59,12 +59,12 @@ def test_blocks_read_in_chunks_are_fully_restored_and_compacted(world, monkeypat
 
 def test_corrupt_block_yields_no_chunks(world, monkeypatch):
     use_small_pieces(monkeypatch)
-    grown(world, 1)
-    whole = world.location.read(name := block_name(0, world.stands))
+    train_leader(world, 1)
+    whole = world.location.read(name := block_name(0, world.store_cursor))
     for at in (4, 30, len(whole) // 2, len(whole) - 1):
         world.location.write(name, [whole[:at], bytes([whole[at] ^ 1]), whole[at + 1 :]])
         with pytest.raises(CorruptFileError):
-            block_file.read_in_pieces(world.location, 0, world.stands, lambda _: None)
+            block_file.read_in_pieces(world.location, 0, world.store_cursor, lambda _: None)
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3])
@@ -84,7 +84,7 @@ def test_a_rollback_publishes_exactly_the_rows_that_differ(world, monkeypatch, s
         block_name(c.shard, at) for c in manifests[3].shards for at in c.blocks[to + 1 :]
     )
     use_small_pieces(monkeypatch)
-    expected = RolledBack(len(changed), len(removed))
+    expected = RollbackResult(len(changed), len(removed))
     assert server.compare(manifests[to]) == expected
     assert server.digest() == now.digest()
     assert server.roll_back(1, manifests[to], manifests[3], 9, epoch=9) == expected
@@ -97,24 +97,24 @@ def test_a_rollback_publishes_exactly_the_rows_that_differ(world, monkeypatch, s
 
 @pytest.mark.parametrize("column", ["last_seen_s", "weights", "state"])
 def test_single_bit_change_marks_a_row_as_different(world, column):
-    grown(world, 1)
+    train_leader(world, 1)
     table = world.restored().table(SPEC.tables[1].name)
     rows = table.export()
     values = getattr(rows, column).copy()
     values.reshape(-1).view(np.uint32)[-1] ^= 1
-    _, differs = rollback.compared(table, replace(rows, **{column: values}))
+    _, differs = rollback.compare_table(table, replace(rows, **{column: values}))
     assert np.flatnonzero(differs).tolist() == [rows.fids.size - 1]
 
 
 def test_a_rollback_that_is_too_large_for_one_update_changes_nothing(world):
-    grown(world, 4)
-    leader = world.started("a", ShardServerLimits(rollback_bytes=0))
+    train_leader(world, 4)
+    leader = world.start_leader("a", ShardServerLimits(rollback_bytes=0))
     assert roll_back(world, 0).is_too_large
     assert leader.digest() == world.restored().digest()
 
 
 def test_a_push_during_the_comparison_cancels_the_rollback(world, monkeypatch):
-    grown(world, 3)
+    train_leader(world, 3)
     leader, read = world.servers["a"], world.location.read
     monkeypatch.setattr(world.location, "read", lambda name: (push(leader, 1, 3), read(name))[1])
     with pytest.raises(SpecError, match="changed during"):
@@ -124,13 +124,13 @@ def test_a_push_during_the_comparison_cancels_the_rollback(world, monkeypatch):
 
 @pytest.mark.parametrize("how", ["restore", pytest.param("follow", marks=pytest.mark.system)])
 def test_the_old_copy_is_freed_before_the_new_one_loads(world, monkeypatch, how):
-    grown(world, 2)
-    server, successor, load, freed = world.servers["a"], world.started("b"), Shard.load, set()
+    train_leader(world, 2)
+    server, successor, load, freed = world.servers["a"], world.start_leader("b"), Shard.load, set()
     old = server._held.look(lambda shard: weakref.ref(shard.table(SPEC.tables[0].name)))
     monkeypatch.setattr(Shard, "load", lambda *a, **k: (freed.add(old() is None), load(*a, **k)))
     if how == "restore":
         server.restore(1, SPEC, 1, world.newest)
     else:
         world.follow(server, successor)
-        caught_up(server, world.seal(successor))
+        wait_for_catch_up(server, world.seal(successor))
     assert freed == {True}

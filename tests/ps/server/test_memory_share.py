@@ -24,7 +24,7 @@ def test_running_server_accepts_a_new_memory_share_up_to_the_process_limit(tmp_p
 @pytest.mark.parametrize("evicts", [False, True])
 def test_store_larger_than_the_memory_share_loads_fully_and_never_shrinks(tmp_path, evicts) -> None:
     world = World(tmp_path, replace(SPEC, evicts=evicts))
-    before = world.started("a")
+    before = world.start_leader("a")
     for step in range(20):
         push(before, step, step)
     world.seal(before)
@@ -40,7 +40,7 @@ def test_store_larger_than_the_memory_share_loads_fully_and_never_shrinks(tmp_pa
 @pytest.mark.system
 def test_standby_also_applies_the_memory_share(tmp_path) -> None:
     world = World(tmp_path)
-    leader, standby = world.started("a"), world.server("b", PROCESS)
+    leader, standby = world.start_leader("a"), world.server("b", PROCESS)
     standby.follow(1, SPEC, 1, None, leader.address, 400)
     until(lambda: world.seal(leader) and standby.hello().status)
     assert standby.hello().status.memory_limit_bytes == 400

@@ -35,14 +35,14 @@ def batch(number, observed=lambda *_: STEP, **changes):
     return replace(examples, observed=OutputStages(observed, ["out"]), **changes)
 
 
-def out(shard):
+def output_weights(shard):
     return shard.pull({}, dense=True).dense["out"].tolist()
 
 
 @pytest.fixture
 def halfway(shard):
     """Stop a push once it has changed half of the variable. Yield threads, and the event that resumes it."""
-    shard_of().learn_examples(STREAM.examples(0, 1))  # compiles the kernel before any deadline
+    shard_of().train_examples(STREAM.examples(0, 1))  # compiles the kernel before any deadline
     stopped, resume = Event(), Event()
 
     def observed(_, store):
@@ -53,7 +53,7 @@ def halfway(shard):
         return {}
 
     with ThreadPoolExecutor(3) as threads:
-        push = threads.submit(shard.learn_examples, batch(0, observed))
+        push = threads.submit(shard.train_examples, batch(0, observed))
         try:
             assert stopped.wait(DEADLINE_S)
             yield threads, resume
@@ -82,12 +82,12 @@ def test_the_next_push_trains_its_rows_unless_it_changes_the_outputs_at_once(
     shard, halfway, changes, records
 ):
     threads, resume = halfway
-    push = threads.submit(shard.learn_examples, batch(1, **changes))
+    push = threads.submit(shard.train_examples, batch(1, **changes))
     wait_until_blocked(shard)
     assert shard._shard.trained.records == records
     resume.set()
     push.result()
-    assert out(shard) == [2, 2]
+    assert output_weights(shard) == [2, 2]
 
 
 @pytest.mark.system
@@ -103,13 +103,13 @@ def test_model_version_includes_the_whole_push(shard, halfway):
 
 
 def test_a_repeated_push_does_not_train_the_outputs_again(shard):
-    assert shard.learn_examples(batch(0)) is not None
-    assert shard.learn_examples(batch(0)) is None
-    assert out(shard) == [1, 1]
+    assert shard.train_examples(batch(0)) is not None
+    assert shard.train_examples(batch(0)) is None
+    assert output_weights(shard) == [1, 1]
 
 
 def test_an_error_in_the_output_stages_releases_the_shard(shard):
     with pytest.raises(ZeroDivisionError):
-        shard.learn_examples(batch(0, lambda *_: 1 / 0))
-    shard.learn_examples(batch(1))
-    assert out(shard) == [1, 1]
+        shard.train_examples(batch(0, lambda *_: 1 / 0))
+    shard.train_examples(batch(1))
+    assert output_weights(shard) == [1, 1]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.ps.server.servers import caught_up
+from tests.ps.server.servers import wait_for_catch_up
 from tests.ps.shards import SPEC, make_push
 from trilith.base.clock import SystemClock
 from trilith.base.errors import NotLeadingError, StaleGenerationError
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-ACCESS = DataAccess.draw(SystemClock(), encrypt=True)
+ACCESS = DataAccess.generate(SystemClock(), encrypt=True)
 
 
-def reach(address: str, shard: int, shards: int) -> RemoteShard:
+def connect_shard(address: str, shard: int, shards: int) -> RemoteShard:
     return RemoteShard(
         address, shard, shards, token=ACCESS.token, tls=ACCESS.tls, clock=SystemClock()
     )
@@ -41,7 +41,7 @@ def servers(tmp_path: Path) -> Iterator[list[ShardServer]]:
             server = ShardServer(
                 f"shard-0.{number}",
                 open_store=lambda: open_location(str(tmp_path)),
-                connect=reach,
+                connect=connect_shard,
                 clock=SystemClock(),
             )
             service = ShardDataServer(server, token=ACCESS.token, tls=ACCESS.tls)
@@ -55,7 +55,7 @@ def servers(tmp_path: Path) -> Iterator[list[ShardServer]]:
 def test_remote_worker_and_standby_work_over_the_network(servers: list[ShardServer]) -> None:
     leader, standby = servers
     leader.restore(1, SPEC, 1, None)
-    worker = reach(leader.address, 0, 1)
+    worker = connect_shard(leader.address, 0, 1)
     with pytest.raises(NotLeadingError):
         worker.positions()
     leader.lead(1, 1, epoch=0)
@@ -68,7 +68,7 @@ def test_remote_worker_and_standby_work_over_the_network(servers: list[ShardServ
         push = make_push(1, step, step + 1, generation=2)
         assert worker.push(push).applied
         assert expected.push(push).applied
-        caught_up(standby, leader.seal(1, step + 1, 0))
+        wait_for_catch_up(standby, leader.seal(1, step + 1, 0))
     assert standby.digest() == leader.digest() == expected.digest()
     fids = {"factors": np.arange(20, dtype=np.uint64)}
     assert worker.pull(fids)["factors"].tobytes() == expected.pull(fids)["factors"].tobytes()
@@ -77,7 +77,7 @@ def test_remote_worker_and_standby_work_over_the_network(servers: list[ShardServ
         worker.positions()
     worker.close()
     standby.lead(1, 2, epoch=3)
-    worker = reach(standby.address, 0, 1)
+    worker = connect_shard(standby.address, 0, 1)
     assert worker.positions() == {"p": 3}
     assert worker.push(make_push(1, 3, 4, generation=2)).applied
     worker.close()

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.ps.server.servers import DEADLINE_S, World, caught_up, joined, push
+from tests.ps.server.servers import DEADLINE_S, World, push, seal_until_synced, wait_for_catch_up
 from trilith.base.errors import BlockGapError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.concurrent_shard import ShardServerLimits
-from trilith.ps.store.verify import verify
+from trilith.ps.store.verify import verify_store
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -27,10 +27,10 @@ def learn(world: World, first: int, steps: int) -> None:
 
 
 def test_epochs_are_saved_as_one_block(world: World) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     learn(world, 0, 5)
     saved = world.save(leader)
-    assert (saved.head.follows, saved.head.cursor) == (Cursor(0, 0), Cursor(5, 1))
+    assert (saved.head.previous_cursor, saved.head.cursor) == (Cursor(0, 0), Cursor(5, 1))
     assert (saved.head.tables, saved.head.dense, saved.head.filters) == ({}, {}, {})
     assert saved.head.positions == {"p": 5}
     status = leader.hello().status
@@ -41,19 +41,19 @@ def test_epochs_are_saved_as_one_block(world: World) -> None:
 
 
 def test_save_is_idempotent(world: World) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     learn(world, 0, 2)
-    first = leader.save(1, world.stands)
-    assert leader.save(1, world.stands) == first
+    first = leader.save(1, world.store_cursor)
+    assert leader.save(1, world.store_cursor) == first
     world.commit(first)
-    again = leader.save(1, world.stands)
+    again = leader.save(1, world.store_cursor)
     assert again.quiet
-    assert (again.head.follows, again.head.cursor) == (first.head.cursor, first.head.cursor)
+    assert (again.head.previous_cursor, again.head.cursor) == (first.head.cursor, first.head.cursor)
     assert world.restored().digest() == leader.digest()
 
 
 def test_empty_epochs_are_not_written(world: World) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     learn(world, 0, 1)
     world.save(leader)
     files = len(list(world.location.list("blocks")))
@@ -61,10 +61,10 @@ def test_empty_epochs_are_not_written(world: World) -> None:
         world.seal(leader)
         assert world.save(leader).quiet
     assert len(list(world.location.list("blocks"))) == files
-    at = world.stands
+    at = world.store_cursor
     learn(world, 1, 1)
     saved = world.save(leader)
-    assert (saved.quiet, saved.head.follows) == (False, at)
+    assert (saved.quiet, saved.head.previous_cursor) == (False, at)
     assert world.restored().digest() == leader.digest()
 
 
@@ -73,7 +73,7 @@ def test_save_recovers_after_store_failures(
     world: World, written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whether the file was there before the store said that it was not, or was not."""
-    leader = world.started("a")
+    leader = world.start_leader("a")
     learn(world, 0, 2)
     write = world.location.write
 
@@ -86,11 +86,11 @@ def test_save_recovers_after_store_failures(
         patched.setattr(world.location, "write", failing)
         for _ in range(3):
             with pytest.raises(StoreUnavailableError):
-                leader.save(1, world.stands)
+                leader.save(1, world.store_cursor)
             learn(world, int(leader.positions()["p"]), 1)
-    assert world.save(leader).head.follows == Cursor(0, 0)
+    assert world.save(leader).head.previous_cursor == Cursor(0, 0)
     assert world.restored().digest() == leader.digest()
-    assert not verify(world.location).problems
+    assert not verify_store(world.location).problems
 
 
 @pytest.mark.system
@@ -99,13 +99,13 @@ def test_crash_of_all_servers_between_save_and_commit_is_recoverable(
     world: World, committed: bool
 ) -> None:
     """The leader, and the coordinator: nobody knows whether the commit was made but the store."""
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     learn(world, 0, 3)
     world.save(leader)
     learn(world, 3, 3)
-    caught_up(standby, world.sealed)
-    saved = leader.save(1, world.stands)
+    wait_for_catch_up(standby, world.sealed)
+    saved = leader.save(1, world.store_cursor)
     if committed:
         world.commit(saved)
     world.kill(leader)
@@ -118,25 +118,25 @@ def test_crash_of_all_servers_between_save_and_commit_is_recoverable(
 @pytest.mark.system
 def test_standby_reports_falling_behind_the_store(world: World) -> None:
     """It began with a base of the leader, beyond the store: then the store is what to go on from."""
-    leader = world.started("a", ShardServerLimits(log_blocks=1))
+    leader = world.start_leader("a", ShardServerLimits(log_blocks=1))
     learn(world, 0, 3)
     standby = world.standby("b", leader)
-    joined(standby, world, leader)
+    seal_until_synced(standby, world, leader)
     world.kill(leader)
     world.lead(standby)
     world.seal(standby)
     with pytest.raises(BlockGapError):
-        standby.save(1, world.stands)
+        standby.save(1, world.store_cursor)
 
 
 @pytest.mark.system
 def test_standby_discovers_the_store_cursor_by_itself(world: World) -> None:
     """It looks where the store is before it merges blocks between which it may stand."""
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader, ShardServerLimits(unsaved_blocks=16))
     for step in range(40):
         push(leader, 1, step)
-        caught_up(standby, world.seal(leader))
+        wait_for_catch_up(standby, world.seal(leader))
         if step % 10 == 9:
             world.save(leader)
     world.kill(leader)
@@ -153,10 +153,10 @@ def test_standby_discovers_the_store_cursor_by_itself(world: World) -> None:
 def test_standby_keeps_following_when_the_store_is_unreachable(
     world: World, reachable: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader, ShardServerLimits(unsaved_blocks=16))
     push(leader, 1, 0)
-    caught_up(standby, world.seal(leader))
+    wait_for_catch_up(standby, world.seal(leader))
 
     def unreachable(prefix: str) -> object:
         raise StoreUnavailableError("no answer")
@@ -166,7 +166,7 @@ def test_standby_keeps_following_when_the_store_is_unreachable(
             patched.setattr(world.location, "list", unreachable)
         for step in range(1, 40):
             push(leader, 1, step)
-            caught_up(standby, world.seal(leader))
+            wait_for_catch_up(standby, world.seal(leader))
         assert standby.hello().last_error is None
     world.kill(leader)
     world.lead(standby)
@@ -178,7 +178,7 @@ def test_standby_keeps_following_when_the_store_is_unreachable(
 def test_slow_store_does_not_block_seals_or_pushes(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     learn(world, 0, 1)
     entered, leave = threading.Event(), threading.Event()
     write = world.location.write

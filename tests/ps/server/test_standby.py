@@ -12,14 +12,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.conditions import until
-from tests.ps.pieces import whole_base
-from tests.ps.server.servers import DEADLINE_S, World, caught_up, joined, push
+from tests.ps.pieces import assemble_base
+from tests.ps.server.servers import DEADLINE_S, World, push, seal_until_synced, wait_for_catch_up
 from tests.ps.shards import SPEC, make_push
 from trilith.base.errors import BlockGapError, PsError
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.shard.shard import Shard
-from trilith.ps.store.verify import verify
+from trilith.ps.store.verify import verify_store
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block
@@ -42,7 +42,7 @@ def test_every_push_is_applied_once_across_failovers(
     with tempfile.TemporaryDirectory() as folder:
         world = World(Path(folder))
         limits = ShardServerLimits(log_blocks=log_blocks)
-        leader, instances, step = world.started("seat-0", limits), 1, 0
+        leader, instances, step = world.start_leader("seat-0", limits), 1, 0
         standby = world.standby("seat-1", leader, limits)
         for act in [*acts, "seal"]:
             match act:
@@ -50,7 +50,7 @@ def test_every_push_is_applied_once_across_failovers(
                     assert push(leader, seed, step)
                     step += 1
                 case "seal":
-                    caught_up(standby, world.seal(leader))
+                    wait_for_catch_up(standby, world.seal(leader))
                     assert standby.digest() == leader.digest()
                 case "save":
                     try:
@@ -58,18 +58,18 @@ def test_every_push_is_applied_once_across_failovers(
                     except BlockGapError:  # it began with a base, beyond where the store is
                         assert log_blocks == 1
                         world.kill(leader)
-                        leader = world.started(leader.address, limits)
+                        leader = world.start_leader(leader.address, limits)
                         world.follow(standby, leader)
-                        joined(standby, world, leader)
+                        seal_until_synced(standby, world, leader)
                         for again in range(leader.positions().get("p", 0), step):
                             assert push(leader, seed, again)
                 case "standby":
                     instances += 1
                     world.kill(standby)
                     standby = world.standby(f"seat-{instances}", leader, limits)
-                    joined(standby, world, leader)
+                    seal_until_synced(standby, world, leader)
                 case "die" | "change over":
-                    caught_up(standby, world.sealed)
+                    wait_for_catch_up(standby, world.sealed)
                     instances += 1
                     old, leader = leader, standby
                     if act == "die":
@@ -80,7 +80,7 @@ def test_every_push_is_applied_once_across_failovers(
                     world.lead(leader)
                     standby = old
                     world.follow(standby, leader)
-                    joined(standby, world, leader)
+                    seal_until_synced(standby, world, leader)
                     for again in range(leader.positions().get("p", 0), step):
                         assert push(leader, seed, again)
         expected = Shard(SPEC)
@@ -94,11 +94,11 @@ def test_standby_ignores_a_mid_epoch_base_snapshot_until_the_epoch_is_sealed(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has what its leader learned since the last epoch, which no block of its own would have."""
-    leader = world.started("a", ShardServerLimits(log_blocks=1))
+    leader = world.start_leader("a", ShardServerLimits(log_blocks=1))
     for _ in range(2):
         world.seal(leader)
     reader = Shard(SPEC)
-    assert reader.apply(whole_base(leader.base()))
+    assert reader.apply(assemble_base(leader.base()))
     push(leader, 1, 0)
     has_begun, read = threading.Event(), leader.read
 
@@ -111,13 +111,13 @@ def test_standby_ignores_a_mid_epoch_base_snapshot_until_the_epoch_is_sealed(
     standby = world.standby("b", leader)  # the leader's log does not reach back to the beginning
     assert has_begun.wait(DEADLINE_S)
     assert (standby.hello().cursor, standby.hello().positions) == (Cursor(0, 0), {})
-    joined(standby, world, leader)
+    seal_until_synced(standby, world, leader)
     push(leader, 1, 1)
     world.kill(leader)
     world.lead(standby)
     assert standby.positions() == {"p": 1}
     push(standby, 1, 1)
-    caught_up(standby, world.seal(standby))
+    wait_for_catch_up(standby, world.seal(standby))
     # The leader's last block is in the standby's log.
     for block in standby.read(reader.cursor, 0.0):
         assert reader.apply(block)
@@ -125,7 +125,7 @@ def test_standby_ignores_a_mid_epoch_base_snapshot_until_the_epoch_is_sealed(
 
 
 def test_promoted_standby_saves_the_dead_leaders_unsaved_blocks(world: World) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     for step in range(3):
         push(leader, 1, step)
@@ -133,48 +133,48 @@ def test_promoted_standby_saves_the_dead_leaders_unsaved_blocks(world: World) ->
     world.save(leader)
     for step in range(3, 6):
         push(leader, 1, step)
-        caught_up(standby, world.seal(leader))
-    lost, was = world.stands, standby.digest()
+        wait_for_catch_up(standby, world.seal(leader))
+    lost, was = world.store_cursor, standby.digest()
     world.kill(leader)
     world.lead(standby)
     assert standby.hello().role == "leading"
     assert (standby.digest(), standby.positions()) == (was, {"p": 6})
     saved = world.save(standby)
-    assert (saved.head.follows, saved.head.positions) == (lost, {"p": 6})
+    assert (saved.head.previous_cursor, saved.head.positions) == (lost, {"p": 6})
     assert world.restored().digest() == was
     push(standby, 1, 6)
     world.seal(standby)
     world.save(standby)
     assert world.restored().digest() == standby.digest()
-    assert not verify(world.location).problems
+    assert not verify_store(world.location).problems
     # Whatever process comes next finds the same.
-    again = world.started("c")
+    again = world.start_leader("c")
     assert again.digest() == standby.digest()
 
 
 def test_commit_unknown_to_the_leader_causes_no_gap(world: World) -> None:
     """The store may stand where the last save ended, or where it stood before."""
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
-    caught_up(standby, world.seal(leader))
-    unheard = leader.save(1, world.stands)
+    wait_for_catch_up(standby, world.seal(leader))
+    unheard = leader.save(1, world.store_cursor)
     push(leader, 1, 1)
-    caught_up(standby, world.seal(leader))
+    wait_for_catch_up(standby, world.seal(leader))
     world.kill(leader)
     world.lead(standby)
-    assert standby.save(1, Cursor(0, 0)).head.follows == Cursor(0, 0)
+    assert standby.save(1, Cursor(0, 0)).head.previous_cursor == Cursor(0, 0)
     world.commit(unheard)
-    assert world.save(standby).head.follows == unheard.head.cursor
+    assert world.save(standby).head.previous_cursor == unheard.head.cursor
     assert world.restored().digest() == standby.digest()
 
 
 def test_readers_resume_from_the_promoted_standby(world: World) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
     reader = Shard(SPEC)
-    caught_up(standby, world.seal(leader))
+    wait_for_catch_up(standby, world.seal(leader))
     for block in leader.read(reader.cursor, 0.0):
         assert reader.apply(block)
     world.kill(leader)
@@ -187,15 +187,15 @@ def test_readers_resume_from_the_promoted_standby(world: World) -> None:
 
 
 def test_reader_can_follow_from_a_base_snapshot_taken_right_after_promotion(world: World) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
-    caught_up(standby, world.seal(leader))
+    wait_for_catch_up(standby, world.seal(leader))
     world.epoch += 5
     world.lead(standby)
     push(standby, 1, 1)
     reader = Shard(SPEC)
-    assert reader.apply(whole_base(standby.base()))
+    assert reader.apply(assemble_base(standby.base()))
     assert standby.read(reader.cursor, 0.0) == []
     world.seal(standby)
     for block in standby.read(reader.cursor, 0.0):
@@ -205,10 +205,10 @@ def test_reader_can_follow_from_a_base_snapshot_taken_right_after_promotion(worl
 
 def test_promoted_standby_stops_following(world: World) -> None:
     """A leader that is replaced while it lives is not listened to, whatever it still seals."""
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
-    caught_up(standby, world.seal(leader))
+    wait_for_catch_up(standby, world.seal(leader))
     world.lead(standby)
     push(leader, 2, 1)
     leader.seal(1, 99, 0)
@@ -220,38 +220,38 @@ def test_promoted_standby_stops_following(world: World) -> None:
     assert standby.digest() == expected.digest()
     # The one replaced begins anew: nothing of what it learned last stays.
     world.follow(leader, standby)
-    caught_up(leader, world.sealed)
+    wait_for_catch_up(leader, world.sealed)
     assert leader.digest() == expected.digest()
 
 
 def test_standby_survives_a_leader_outage(world: World) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
-    caught_up(standby, world.seal(leader))
+    wait_for_catch_up(standby, world.seal(leader))
     world.save(leader)
     world.kill(leader)
     until(lambda: standby.hello().last_error is not None, lambda: "an error of the standby")
-    again = world.started("a")
+    again = world.start_leader("a")
     push(again, 1, 1)
-    caught_up(standby, world.seal(again))
+    wait_for_catch_up(standby, world.seal(again))
     assert standby.digest() == again.digest()
     until(lambda: standby.hello().last_error is None, lambda: "the standby over its error")
 
 
 def test_standby_drops_saved_blocks_when_given_the_store_cursor(world: World) -> None:
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     for step in range(4):
         push(leader, 1, step)
-        caught_up(standby, world.seal(leader))
+        wait_for_catch_up(standby, world.seal(leader))
     world.save(leader)
     before = standby.hello()
     world.follow(standby, leader)
     assert standby.hello() == before
     with pytest.raises(BlockGapError):
         standby.save(1, Cursor(0, 0))
-    assert standby.save(1, world.stands).quiet
+    assert standby.save(1, world.store_cursor).quiet
 
 
 def test_pushes_concurrent_with_seals_reach_the_standby(
@@ -260,7 +260,7 @@ def test_pushes_concurrent_with_seals_reach_the_standby(
     """They take turns with the pieces of epochs that are being gathered, and with bases."""
     monkeypatch.setattr("trilith.ps.server.concurrent_shard._GATHER_ROWS", 7)
     monkeypatch.setattr("trilith.ps.server.concurrent_shard._FIRST_TURN_BYTES", 1_000)
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     faults: list[BaseException] = []
 
@@ -280,11 +280,11 @@ def test_pushes_concurrent_with_seals_reach_the_standby(
     while any(thread.is_alive() for thread in threads):
         world.seal(leader)
         late = Shard(SPEC)
-        assert late.apply(whole_base(leader.base()))
+        assert late.apply(assemble_base(leader.base()))
     for thread in threads:
         thread.join()
     assert not faults
-    caught_up(standby, world.seal(leader))
+    wait_for_catch_up(standby, world.seal(leader))
     assert standby.digest() == leader.digest()
     assert leader.positions() == {"p": 40, "q": 40, "r": 40}
     world.save(leader)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.ps.server.servers import World, caught_up, push
+from tests.ps.server.servers import World, push, wait_for_catch_up
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -19,7 +19,7 @@ AFTER_S = 2.0
 def test_epochs_are_sealed_without_coordinator_commands(tmp_path: Path) -> None:
     """Readers get what is learned, the store loses nothing, and whoever comes back counts on from the highest."""
     world = World(tmp_path)
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
     at = world.seal(leader)
@@ -31,7 +31,7 @@ def test_epochs_are_sealed_without_coordinator_commands(tmp_path: Path) -> None:
         assert alone is not None
         assert (alone.epoch, alone.generation) == (at.epoch + 1, at.generation)
         at = alone
-    caught_up(standby, at)
+    wait_for_catch_up(standby, at)
     # The coordinator requests a number that the shard has used. The last push must be sealed nevertheless.
     push(leader, 1, 2)
     assert world.epoch + 1 < at.epoch
@@ -43,10 +43,10 @@ def test_epochs_are_sealed_without_coordinator_commands(tmp_path: Path) -> None:
 
 def test_only_the_leader_seals_automatically(tmp_path: Path) -> None:
     world = World(tmp_path)
-    leader = world.started("a")
+    leader = world.start_leader("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
-    caught_up(standby, world.seal(leader))
+    wait_for_catch_up(standby, world.seal(leader))
     world.clock.advance_s(10 * AFTER_S)
     assert standby.seal_unattended(AFTER_S) is None
     leader.step_down(1)

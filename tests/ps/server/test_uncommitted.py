@@ -6,18 +6,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.ps.shards import SPEC, make, make_push
+from tests.ps.shards import SPEC, make_push, make_shard
 from trilith.base.errors import BlockGapError
 from trilith.ps.block.block import Block, Cursor
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.server.saving import is_quiet
+from trilith.ps.server.saving import has_no_data_changes
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.shard.shard import Shard
 
 
 def blocks_of(seed: int, pushes: list[bool]) -> list[Block]:
     """An epoch each, in which something is learned or nothing."""
-    shard, blocks, step = make(), [], 0
+    shard, blocks, step = make_shard(), [], 0
     for learns in pushes:
         if learns:
             shard.push(make_push(seed, step, step + 1))
@@ -27,16 +27,16 @@ def blocks_of(seed: int, pushes: list[bool]) -> list[Block]:
 
 
 def uncommitted(max_blocks: int = 1, max_bytes: int = 1 << 30) -> UncommittedBlocks:
-    return UncommittedBlocks(SealedBlock(make().current_header(), {}), max_bytes, max_blocks)
+    return UncommittedBlocks(SealedBlock(make_shard().current_header(), {}), max_bytes, max_blocks)
 
 
-def taken(held: UncommittedBlocks, after: Cursor) -> Shard:
+def restore_from_blocks(held: UncommittedBlocks, after: Cursor) -> Shard:
     """A reader of everything up to `after`, and then of what is to be saved."""
     _, blocks = held.take(after)
     reader = Shard(SPEC)
     if blocks:
         block = merge_blocks([entry.block for entry in blocks])
-        assert (block.follows, block.cursor) == (after, held.end)
+        assert (block.previous_cursor, block.cursor) == (after, held.newest_cursor)
         if after == Cursor(0, 0):
             reader.apply(block)
     return reader
@@ -51,7 +51,7 @@ def taken(held: UncommittedBlocks, after: Cursor) -> Shard:
 def test_merging_preserves_every_possible_store_cursor(
     pushes: list[bool], saves: set[int], seed: int
 ) -> None:
-    held, expected = uncommitted(), make()
+    held, expected = uncommitted(), make_shard()
     blocks = blocks_of(seed, pushes)
     ends = [Cursor(0, 0)]
     for number, block in enumerate(blocks):
@@ -60,12 +60,12 @@ def test_merging_preserves_every_possible_store_cursor(
         if number in saves:
             held.take(Cursor(0, 0))
             ends = [Cursor(0, 0), *[*ends, block.cursor][-8:]]
-        if held.crowded():
+        if held.needs_merge():
             held.merge()
-            assert not held.crowded() or saves
-    assert taken(held, Cursor(0, 0)).digest() == expected.digest()
+            assert not held.needs_merge() or saves
+    assert restore_from_blocks(held, Cursor(0, 0)).digest() == expected.digest()
     for after in ends[-4:]:
-        taken(held, after)
+        restore_from_blocks(held, after)
     assert len(held) <= max(17, 8 + 2 * 8 + 1)
 
 
@@ -76,10 +76,10 @@ def test_committed_blocks_are_dropped(pushes: list[bool], data: st.DataObject) -
     for block in blocks:
         held.add(block, {})
     at = data.draw(st.sampled_from(blocks)).cursor
-    assert held.forget(at)
-    assert held.begin == at
+    assert held.drop_through(at)
+    assert held.saved_cursor == at
     assert len(held) == len(blocks) - at.epoch
-    assert not held.forget(Cursor(at.epoch, 7))
+    assert not held.drop_through(Cursor(at.epoch, 7))
     for earlier in blocks[: at.epoch - 1]:
         with pytest.raises(BlockGapError):
             held.take(earlier.cursor)
@@ -103,10 +103,10 @@ def test_non_consecutive_block_is_rejected() -> None:
     held.add(blocks[0], {})
     with pytest.raises(BlockGapError):
         held.add(blocks[2], {})
-    held.bridge(Cursor(2, 0))
+    held.fill_gap(Cursor(2, 0))
     held.add(blocks[2], {})
     merged = merge_blocks([entry.block for entry in held.take(Cursor(0, 0))[1]])
-    assert (merged.follows, merged.cursor) == (Cursor(0, 0), Cursor(3, 0))
+    assert (merged.previous_cursor, merged.cursor) == (Cursor(0, 0), Cursor(3, 0))
 
 
 def test_merges_are_amortized() -> None:
@@ -115,7 +115,7 @@ def test_merges_are_amortized() -> None:
     merges = 0
     for block in blocks_of(1, [True] * 40):
         held.add(block, {})
-        if held.crowded():
+        if held.needs_merge():
             held.merge()
             merges += 1
     assert 1 <= merges < 32
@@ -123,15 +123,15 @@ def test_merges_are_amortized() -> None:
 
 
 def test_blocks_are_quiet_if_only_epoch_numbers_changed() -> None:
-    shard = make()
+    shard = make_shard()
     shard.push(make_push(1, 0, 1))
     before = shard.seal(0)
     quiet = [shard.seal(0), shard.seal(0, 9)]
-    assert is_quiet(before, quiet)
+    assert has_no_data_changes(before, quiet)
     shard.fence({"p": 3})
     fenced = shard.seal(0)
-    assert not is_quiet(before, [*quiet, fenced])
+    assert not has_no_data_changes(before, [*quiet, fenced])
     assert not shard.push(make_push(1, 0, 1, generation=3)).applied
-    assert is_quiet(fenced, [shard.seal(0)])
+    assert has_no_data_changes(fenced, [shard.seal(0)])
     shard.push(make_push(1, 1, 2, generation=3))
-    assert not is_quiet(fenced, [shard.seal(0)])
+    assert not has_no_data_changes(fenced, [shard.seal(0)])

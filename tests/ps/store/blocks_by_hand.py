@@ -12,7 +12,7 @@ from trilith.ps.status import TableCounter
 from trilith.ps.store.base_format import section_ends
 from trilith.ps.store.base_writer import BaseWriter
 from trilith.ps.store.description import row_bytes
-from trilith.ps.store.rows import BUCKETS, buckets_of, pick
+from trilith.ps.store.rows import BUCKETS, row_buckets, select_rows
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -117,7 +117,7 @@ class Reader:
                 )
 
 
-def held_by(parts: Iterable[Mapping[str, TableDelta]], names: Iterable[str] = SHAPES) -> Held:
+def state_after(parts: Iterable[Mapping[str, TableDelta]], names: Iterable[str] = SHAPES) -> Held:
     """What a reader holds after these, in order; each is done with before the next is asked for."""
     reader = Reader({name: {} for name in names})
     for tables in parts:
@@ -153,11 +153,11 @@ def write_base(location: Location, block: Block) -> int:
         for name, rows in sorted(block.tables.items()):
             width, state_width = rows.weights.shape[1], rows.state.shape[1]
             writer.begin_table(name, width, state_width)
-            buckets = buckets_of(rows.fids)
+            buckets = row_buckets(rows.fids)
             counts = np.bincount(buckets, minlength=BUCKETS).astype(np.float64)
             begin = 0
             for end in section_ends(counts, row_bytes(width, state_width), 0, BUCKETS):
                 inside = (buckets >= begin) & (buckets < end)
-                writer.write_section(end, pick(rows, inside, np.empty(0, np.int64)))
+                writer.write_section(end, select_rows(rows, inside, np.empty(0, np.int64)))
                 begin = end
         return writer.finish(block)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import fsspec
 import pytest
 
-from tests.more import more
+from tests.more import extra_cases
 from tests.ps.store.s3_server import BUCKET, s3_server
 from trilith.base.clock import ManualClock
 from trilith.ps.store import base_reader
@@ -77,7 +77,7 @@ def new_url(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[str], s
     return url_in
 
 
-@pytest.fixture(params=["folder", "memory", *more(["s3"])])
+@pytest.fixture(params=["folder", "memory", *extra_cases(["s3"])])
 def url(request: pytest.FixtureRequest, new_url: Callable[[str], str]) -> str:
     """The URL of a new store. On S3 too in tests of locations, on whose promises the others go."""
     return new_url(request.param)

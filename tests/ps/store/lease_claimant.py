@@ -16,7 +16,7 @@ def main(url: str, who: str) -> None:
         try:
             lease = acquire_lease(
                 open_location(url),
-                LeaseHolder.of_this_process(who),
+                LeaseHolder.for_this_process(who),
                 clock=SystemClock(),
                 lease_s=3600,
             )

@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 LEASE_S = 30.0
 
 
-def elsewhere(who: str = "job b", **changes: object) -> LeaseHolder:
+def remote_holder(who: str = "job b", **changes: object) -> LeaseHolder:
     """A process of another machine, of which nothing can be seen."""
-    own = LeaseHolder.of_this_process(who)
+    own = LeaseHolder.for_this_process(who)
     unseen: dict[str, object] = {"host": "far", "boot": "other", **changes}
     return dataclasses.replace(own, **unseen)  # type: ignore[arg-type]
 
 
-def take(
+def take_lease(
     location: Location,
     clock: ManualClock,
     holder: LeaseHolder | None = None,
@@ -33,7 +33,7 @@ def take(
     """Acquire the lease. holder: who does; None: this process. takeover, above: as acquire_lease has them."""
     return acquire_lease(
         location,
-        holder or LeaseHolder.of_this_process("job a"),
+        holder or LeaseHolder.for_this_process("job a"),
         clock=clock,
         lease_s=LEASE_S,
         takeover=takeover,

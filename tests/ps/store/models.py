@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from tests.ps.store.blocks_by_hand import held_by
+from tests.ps.store.blocks_by_hand import state_after
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.block.block import Cursor
-from trilith.ps.block.header import header_of
+from trilith.ps.block.header import block_header
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push, RowGradients
@@ -78,7 +78,7 @@ def push(shards: Sequence[Shard], step: int) -> None:
     )
 
 
-def pulled(shards: Sequence[Shard]) -> dict[str, bytes]:
+def pull_all(shards: Sequence[Shard]) -> dict[str, bytes]:
     """What the model reads as, whoever holds it."""
     client = RoutingClient(list(shards))
     rows = client.pull({table.name: all_fids(table.name) for table in TABLES})
@@ -91,7 +91,7 @@ def rows_of(shards: Iterable[Shard]) -> Held:
     merged: Held = {table.name: {} for table in TABLES}
     for shard in shards:
         exported = shard.export(0).tables
-        for name, rows in held_by([exported], [table.name for table in TABLES]).items():
+        for name, rows in state_after([exported], [table.name for table in TABLES]).items():
             assert not merged[name].keys() & rows.keys()
             merged[name].update(rows)
     return merged
@@ -114,7 +114,7 @@ def commit(
 ) -> Manifest:
     """Write one block of every shard, and make a checkpoint of them."""
     n_bytes = sum(write_block(location, block) for block in blocks)
-    headers = {block.shard: header_of(block) for block in blocks}
+    headers = {block.shard: block_header(block) for block in blocks}
     return writer.commit(WrittenEpoch(headers, n_bytes, blocks[0].epoch, worker, None, rows))
 
 

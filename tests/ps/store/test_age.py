@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.ps.store.manifests import make_manifest
-from trilith.ps.store.age import CheckpointAges, ages_by_stamps
+from trilith.ps.store.age import CheckpointAges, ages_from_times
 from trilith.ps.store.inventory import Inventory
-from trilith.ps.store.retention import plan
+from trilith.ps.store.retention import plan_pruning
 from trilith.ps.store.settings import KeepSection
 
 if TYPE_CHECKING:
@@ -36,15 +36,15 @@ class SteppingClock:
     def monotonic_s(self) -> float:
         return self.elapsed_s
 
-    def pass_s(self, seconds: float) -> None:
+    def advance_time(self, seconds: float) -> None:
         self.elapsed_s += seconds
         self.time_us += int(seconds * 1e6)
 
-    def step_s(self, seconds: float) -> None:
+    def step_wall_clock(self, seconds: float) -> None:
         self.time_us += int(seconds * 1e6)
 
 
-def pruned(
+def epochs_to_prune(
     manifests: list[Manifest], clock: SteppingClock, ages: CheckpointAges | None, **limits: int
 ) -> tuple[list[int], int]:
     """The epochs that would be deleted, and how many are of uncertain age."""
@@ -53,7 +53,7 @@ def pruned(
         manifest_files={manifest.at: None for manifest in manifests},  # type: ignore[misc]
     )
     policy = KeepSection(age_s=LIMIT_S, **limits)
-    found = plan(inventory, policy, now_us=clock.now_us(), ages=ages)
+    found = plan_pruning(inventory, policy, now_us=clock.now_us(), ages=ages)
     return [at.epoch for at in found.checkpoints], found.doubtful
 
 
@@ -66,13 +66,13 @@ def test_own_checkpoints_expire_by_elapsed_time_despite_clock_changes(
     manifests: list[Manifest] = []
     made_s: dict[int, float] = {}
     for epoch, (seconds, step_s) in enumerate(steps, start=1):
-        clock.pass_s(seconds)
-        clock.step_s(step_s)
+        clock.advance_time(seconds)
+        clock.step_wall_clock(step_s)
         manifests.append(make_manifest(epoch, [], created_us=clock.now_us()))
         ages.record(manifests[-1])
         made_s[epoch] = clock.elapsed_s
         old = [at for at in made_s if at != epoch and clock.elapsed_s - made_s[at] > LIMIT_S]
-        assert pruned(manifests, clock, ages)[0] == old
+        assert epochs_to_prune(manifests, clock, ages)[0] == old
 
 
 @pytest.mark.parametrize("age_s", [None, LIMIT_S])
@@ -81,11 +81,11 @@ def test_memory_is_bounded_by_the_checkpoints_that_are_kept(age_s: float | None)
     ages = CheckpointAges(clock)
     kept: list[Manifest] = []
     for epoch in range(1, 101):
-        clock.pass_s(1)
+        clock.advance_time(1)
         kept = [*kept[-4:], make_manifest(epoch, [], created_us=clock.now_us())]
         ages.record(kept[-1])
         inventory = Inventory(manifests={manifest.at: manifest for manifest in kept})
-        plan(inventory, KeepSection(age_s=age_s), now_us=clock.now_us(), ages=ages)
+        plan_pruning(inventory, KeepSection(age_s=age_s), now_us=clock.now_us(), ages=ages)
     assert len(ages) == len(kept)
 
 
@@ -93,13 +93,19 @@ def test_memory_is_bounded_by_the_checkpoints_that_are_kept(age_s: float | None)
 def test_start_after_a_clock_jump_prunes_by_count_only(step_s: int) -> None:
     clock = SteppingClock()
     before = [make_manifest(n, [], created_us=START_US + n * 1_000_000) for n in range(1, 11)]
-    clock.pass_s(11)
-    clock.step_s(step_s)
+    clock.advance_time(11)
+    clock.step_wall_clock(step_s)
     ages = CheckpointAges(clock)
-    assert pruned(before, clock, ages) == ([], 9)
-    assert pruned(before, clock, ages, checkpoints=4)[0] == [1, 2, 3, 4, 5, 6]
-    clock.pass_s(LIMIT_S - 4)
-    assert pruned(before, clock, ages)[0] == [1, 2, 3, 4, 5]  # once they are that old for sure
+    assert epochs_to_prune(before, clock, ages) == ([], 9)
+    assert epochs_to_prune(before, clock, ages, checkpoints=4)[0] == [1, 2, 3, 4, 5, 6]
+    clock.advance_time(LIMIT_S - 4)
+    assert epochs_to_prune(before, clock, ages)[0] == [
+        1,
+        2,
+        3,
+        4,
+        5,
+    ]  # once they are that old for sure
 
 
 def test_clock_jump_in_an_earlier_process_deletes_no_checkpoints() -> None:
@@ -107,17 +113,17 @@ def test_clock_jump_in_an_earlier_process_deletes_no_checkpoints() -> None:
     stamps = [START_US + n * 1_000_000 for n in range(5)]
     stamps += [stamp + YEAR_S * 1_000_000 for stamp in stamps]
     manifests = [make_manifest(n, [], created_us=at) for n, at in enumerate(stamps, start=1)]
-    clock.step_s(YEAR_S + 10)
-    assert pruned(manifests, clock, CheckpointAges(clock)) == ([], 5)
+    clock.step_wall_clock(YEAR_S + 10)
+    assert epochs_to_prune(manifests, clock, CheckpointAges(clock)) == ([], 5)
 
 
 def test_without_a_running_job_ages_use_timestamps_unless_inconsistent() -> None:
     clock = SteppingClock()
     manifests = [make_manifest(n, [], created_us=START_US + n * 1_000_000) for n in range(1, 6)]
-    clock.pass_s(3 + LIMIT_S)
-    assert pruned(manifests, clock, None) == ([1, 2], 0)
+    clock.advance_time(3 + LIMIT_S)
+    assert epochs_to_prune(manifests, clock, None) == ([1, 2], 0)
     back = make_manifest(6, [], created_us=START_US - YEAR_S * 1_000_000)
-    assert pruned([*manifests, back], clock, None) == ([], 2)
-    clock.step_s(-YEAR_S)
-    assert pruned(manifests, clock, None) == ([], 4)
-    assert ages_by_stamps(manifests, clock.now_us()) is None
+    assert epochs_to_prune([*manifests, back], clock, None) == ([], 2)
+    clock.step_wall_clock(-YEAR_S)
+    assert epochs_to_prune(manifests, clock, None) == ([], 4)
+    assert ages_from_times(manifests, clock.now_us()) is None

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from tests.ps.block.equality import assert_same
 from tests.ps.fids import mix64
-from tests.ps.store.blocks_by_hand import SHAPES, held_by, make_block, table_delta, write_base
+from tests.ps.store.blocks_by_hand import SHAPES, make_block, state_after, table_delta, write_base
 from tests.ps.store.folder import Folder, folder
 from trilith.base.errors import (
     CorruptFileError,
@@ -24,7 +24,7 @@ from trilith.base.errors import (
     StoreError,
 )
 from trilith.ps.block.block import Cursor
-from trilith.ps.block.header import header_of
+from trilith.ps.block.header import block_header
 from trilith.ps.store import base_format
 from trilith.ps.store.base_reader import BaseReader
 from trilith.ps.store.base_writer import BaseWriter
@@ -64,11 +64,13 @@ def test_base_snapshot_round_trips(rows: int, small_sections: None) -> None:
     _, location, base = stored(rows)
     reader = BaseReader(location, 2, AT)
     assert reader.model == "m"
-    assert_same(reader.header, header_of(base))
-    assert {n: (t.width, t.state_width, t.rows) for n, t in reader.tables.items()} == {
+    assert_same(reader.header, block_header(base))
+    assert {n: (t.width, t.state_width, t.row_count) for n, t in reader.tables.items()} == {
         n: (*SHAPES[n], rows) for n in SHAPES
     }
-    assert held_by({name: part} for name, part in reader.rows()) == held_by([base.tables])
+    assert state_after({name: part} for name, part in reader.read_rows()) == state_after(
+        [base.tables]
+    )
     reader.verify()
     if rows == 3000:
         assert len(reader.tables["users"].sections) > 50
@@ -81,8 +83,8 @@ def test_any_range_of_buckets_can_be_read_alone(first: int, end: int) -> None:
         patch.setattr(base_format, "SECTION_BYTES", 600)
         _, location, base = stored(300)
     reader = BaseReader(location, 2, AT)
-    whole = held_by([base.tables])
-    found = held_by({name: part} for name, part in reader.rows(first, end))
+    whole = state_after([base.tables])
+    found = state_after({name: part} for name, part in reader.read_rows(first, end))
     for name in SHAPES:
         wanted = {fid for fid in whole[name] if first <= mix64(fid) >> 54 < end}
         assert found[name] == {fid: whole[name][fid] for fid in wanted}
@@ -92,7 +94,7 @@ def test_a_range_reads_no_more_than_its_sections(small_sections: None) -> None:
     files, location, _ = stored(3000)
     reader = BaseReader(location, 2, AT)
     files.reads.clear()
-    list(reader.rows(512, 520, tables={"users"}))
+    list(reader.read_rows(512, 520, tables={"users"}))
     assert files.reads[NAME] < 2000
 
 
@@ -104,7 +106,7 @@ def test_a_section_is_valid_until_the_next_is_requested(small_sections: None) ->
         assert loaded.rows.weights.flags.writeable
         assert loaded.rows.fids.flags.aligned
         parts.append({loaded.table: loaded.rows})
-        assert held_by([parts[-1]])[loaded.table].keys() == set(loaded.rows.fids.tolist())
+        assert state_after([parts[-1]])[loaded.table].keys() == set(loaded.rows.fids.tolist())
         loaded.raw[:] = 255  # what a reader does with it is its own affair
     reader.verify()
 
@@ -118,8 +120,8 @@ def test_the_pieces_of_a_section_are_concatenated() -> None:
         writer.write_section(1024, *pieces)
         writer.finish(make_block(9, base=True))
     reader = BaseReader(location, 2, AT)
-    found = held_by({name: part} for name, part in reader.rows())
-    assert found == held_by({"users": piece} for piece in pieces)
+    found = state_after({name: part} for name, part in reader.read_rows())
+    assert found == state_after({"users": piece} for piece in pieces)
 
 
 def test_unfinished_base_snapshot_leaves_no_file() -> None:
@@ -196,7 +198,7 @@ def test_unsupported_format_version_is_reported_with_its_number(
 ) -> None:
     files, location, _ = stored()
     whole = files.files[NAME]
-    files.files[NAME] = base_format._prelude(7) + whole[64:]
+    files.files[NAME] = base_format._prelude_for_version(7) + whole[64:]
     with pytest.raises(ForeignFileError, match="version 7"):
         read_all(location)
 
@@ -238,7 +240,7 @@ def test_forged_footer_with_a_valid_checksum_is_reported_as_corrupt(footer: obje
         trailer = base_format._TRAILER.pack(
             base_format._footer_checksum(packed), len(packed), base_format._END
         )
-        files.files[NAME] = base_format.prelude() + packed + trailer
+        files.files[NAME] = base_format.current_prelude() + packed + trailer
         with pytest.raises(CorruptFileError):
             read_all(location)
 

@@ -10,8 +10,8 @@ import pytest
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.base.errors import CorruptFileError, NoCheckpointError
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.catalog import CheckpointCatalog, NewestCheckpoint
-from trilith.ps.store.inventory import Inventory, names_of, newest_first
+from trilith.ps.store.catalog import CheckpointCatalog, NewestCheckpointPoller
+from trilith.ps.store.inventory import Inventory, manifest_file_names, newest_first
 from trilith.ps.store.manifest import (
     Manifest,
     ShardChain,
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 def put(location: Location, *manifests: Manifest) -> None:
     """Commits with files of 10 bytes in the place of blocks and bases."""
     for manifest in manifests:
-        for name in names_of(manifest):
+        for name in manifest_file_names(manifest):
             location.write(name, [bytes(10)])
         location.write(manifest_name(manifest.at), [encode_manifest(manifest)])
 
@@ -100,7 +100,7 @@ def test_a_damaged_manifest_is_skipped_and_reported(location: Location) -> None:
     location.write(name, [location.read(name)[:-1]])
     catalog = CheckpointCatalog(location)
     assert [checkpoint.at.epoch for checkpoint in catalog.checkpoints()] == [1, 2]
-    assert list(catalog.faults()) == [name]
+    assert list(catalog.errors_by_file()) == [name]
     assert catalog.newest_intact() == make_manifest(2)
     assert catalog.newest_cursor() == Cursor(3, 1)
     with pytest.raises(CorruptFileError):
@@ -122,7 +122,7 @@ def test_a_snapshot_replaces_its_missing_manifest(location: Location) -> None:
     assert catalog.newest_intact() == make_manifest(2)
     location.write("snapshots/good.snapshot", [b"damaged"])
     assert [checkpoint.at.epoch for checkpoint in catalog.checkpoints()] == [1]
-    assert list(catalog.faults()) == ["snapshots/good.snapshot"]
+    assert list(catalog.errors_by_file()) == ["snapshots/good.snapshot"]
 
 
 @pytest.mark.system
@@ -180,7 +180,7 @@ def blocks(*epochs: int) -> set[str]:
     return {block_name(0, Cursor(epoch, 1)) for epoch in epochs}
 
 
-def based(*epochs: int) -> set[str]:
+def base_names(*epochs: int) -> set[str]:
     return {base_name(0, Cursor(epoch, 1)) for epoch in epochs}
 
 
@@ -197,18 +197,18 @@ HISTORY = [
     [
         (set(), (5, [6])),
         (blocks(1, 2, 3), (5, [6])),  # not needed
-        (based(5), (2, [3, 4, 5, 6])),
-        (based(5, 2), (None, [1, 2, 3, 4, 5, 6])),
-        (based(5) | blocks(2), (2, [3, 4, 5, 6])),
-        (based(5) | blocks(4), None),
-        (based(5, 2) | blocks(1), None),
+        (base_names(5), (2, [3, 4, 5, 6])),
+        (base_names(5, 2), (None, [1, 2, 3, 4, 5, 6])),
+        (base_names(5) | blocks(2), (2, [3, 4, 5, 6])),
+        (base_names(5) | blocks(4), None),
+        (base_names(5, 2) | blocks(1), None),
         (blocks(6), None),
     ],
 )
 def test_corrupt_base_snapshot_falls_back_to_its_source_files(
     damaged: set[str], expected: tuple[int | None, list[int]] | None
 ) -> None:
-    found = inventory(HISTORY).chain_without(HISTORY[-1], damaged)
+    found = inventory(HISTORY).manifest_without(HISTORY[-1], damaged)
     if expected is None:
         assert found is None
     else:
@@ -218,23 +218,23 @@ def test_corrupt_base_snapshot_falls_back_to_its_source_files(
 def test_a_missing_file_counts_as_damaged() -> None:
     whole = inventory(HISTORY)
     bases = {key: size for key, size in whole.bases.items() if key != (0, Cursor(5, 1))}
-    found = dataclasses.replace(whole, bases=bases).chain_without(HISTORY[-1], set())
+    found = dataclasses.replace(whole, bases=bases).manifest_without(HISTORY[-1], set())
     assert found == one_shard(6, 2, [3, 4, 5, 6])
 
 
 def test_base_snapshot_replaces_earlier_corrupt_blocks() -> None:
     history = [one_shard(6, None, [1, 2, 3, 4, 5, 6])]
-    found = inventory(history, bases=[2, 4]).chain_without(history[0], blocks(1, 3))
+    found = inventory(history, bases=[2, 4]).manifest_without(history[0], blocks(1, 3))
     assert found == one_shard(6, 4, [5, 6])
-    assert inventory(history, bases=[2, 4]).chain_without(history[0], blocks(5)) is None
-    at_the_end = inventory(history, bases=[6]).chain_without(history[0], blocks(6))
+    assert inventory(history, bases=[2, 4]).manifest_without(history[0], blocks(5)) is None
+    at_the_end = inventory(history, bases=[6]).manifest_without(history[0], blocks(6))
     assert at_the_end == one_shard(6, 6, [])
 
 
 def test_chains_with_a_different_shard_count_are_not_used_as_fallback() -> None:
     two = make_manifest(5, [chain(0, None, [4, 5]), chain(1, None, [4, 5])])
     whole = inventory([two, one_shard(6, 5, [6])])
-    assert whole.chain_without(one_shard(6, 5, [6]), based(5)) is None
+    assert whole.manifest_without(one_shard(6, 5, [6]), base_names(5)) is None
 
 
 def test_newest_intact_checkpoint_avoids_corrupt_files() -> None:
@@ -243,17 +243,17 @@ def test_newest_intact_checkpoint_avoids_corrupt_files() -> None:
         (set(), 6),
         (blocks(6), 5),
         (blocks(6, 5), 5),
-        (blocks(6, 5) | based(5), 3),
-        (blocks(3) | based(5), 2),
-        (blocks(3) | based(2), 6),
-        (blocks(3, 6) | based(2), 5),
+        (blocks(6, 5) | base_names(5), 3),
+        (blocks(3) | base_names(5), 2),
+        (blocks(3) | base_names(2), 6),
+        (blocks(3, 6) | base_names(2), 5),
     ]:
         whole = found.newest_intact(damaged)
         assert whole is not None
-        if damaged == blocks(3, 6) | based(2):
+        if damaged == blocks(3, 6) | base_names(2):
             assert whole.shards[0] == ShardChain(0, Cursor(5, 1), (), {"p0": 100})
         assert whole.at.epoch == epoch, damaged
-    assert found.newest_intact(blocks(1, 3, 6) | based(2, 5)) is None
+    assert found.newest_intact(blocks(1, 3, 6) | base_names(2, 5)) is None
     before = found.newest_intact(set(), at_most=Cursor(4, 1))
     assert before is not None
     assert before.at == Cursor(3, 1)
@@ -264,12 +264,12 @@ def test_long_chains_are_walked_without_recursion() -> None:
         one_shard(4000, 2000, list(range(2001, 4001))),
         one_shard(2000, None, list(range(1, 2001))),
     ]
-    found = inventory(history).chain_without(history[0], based(2000))
+    found = inventory(history).manifest_without(history[0], base_names(2000))
     assert found is not None
     assert len(found.shards[0].blocks) == 4000
 
 
-def alone(epoch: int, generation: int = 1) -> Manifest:
+def base_only_manifest(epoch: int, generation: int = 1) -> Manifest:
     """Return a checkpoint that needs only a base snapshot."""
     at = Cursor(epoch, generation)
     return dataclasses.replace(make_manifest(1), at=at, shards=(ShardChain(0, at, (), {}),))
@@ -277,9 +277,9 @@ def alone(epoch: int, generation: int = 1) -> Manifest:
 
 def test_a_poll_lists_only_the_last_manifests(tmp_path, monkeypatch) -> None:
     location = open_location(str(tmp_path))
-    poller, listings = NewestCheckpoint(location), []
+    poller, listings = NewestCheckpointPoller(location), []
     assert poller.poll() is None
-    put(location, *map(alone, range(1, 21)))
+    put(location, *map(base_only_manifest, range(1, 21)))
     assert poller.poll().at.epoch == 20
     list_all = location.list
 
@@ -290,52 +290,52 @@ def test_a_poll_lists_only_the_last_manifests(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(location, "list_after", list_after)
     monkeypatch.setattr(location, "list", None)
     assert poller.poll().at.epoch == 20
-    put(location, alone(25))
+    put(location, base_only_manifest(25))
     assert poller.poll().at.epoch == 25
     # The successor's first checkpoint sorts before the last one of the replaced writer.
-    put(location, alone(21, 2))
+    put(location, base_only_manifest(21, 2))
     assert poller.poll().at == poller.poll().at == Cursor(21, 2)
     assert list(map(len, listings)) == [8, 9, 9, 9]
 
 
 def test_a_poll_notices_damage_repair_and_a_replaced_store(tmp_path) -> None:
     location = open_location(str(tmp_path))
-    put(location, *map(alone, range(1, 13)))
-    poller, lost = NewestCheckpoint(location), base_name(0, Cursor(12, 1))
+    put(location, *map(base_only_manifest, range(1, 13)))
+    poller, lost = NewestCheckpointPoller(location), base_name(0, Cursor(12, 1))
     assert poller.poll().at.epoch == 12
     location.delete([lost])
     assert poller.poll([lost]).at.epoch == poller.poll().at.epoch == 11
-    put(location, alone(12))
+    put(location, base_only_manifest(12))
     assert poller.poll().at.epoch == 12
     location.write(manifest_name(Cursor(13, 1)), [b"damaged"])
     assert poller.poll().at.epoch == 12
-    put(location, alone(14))
+    put(location, base_only_manifest(14))
     assert poller.poll().at.epoch == 14
     location.delete([info.name for info in location.list()])
     assert poller.poll() is None
-    put(location, alone(1))
+    put(location, base_only_manifest(1))
     assert poller.poll().at.epoch == 1
 
 
 def test_a_second_poller_of_a_remote_store_lists_it_once(tmp_path, monkeypatch) -> None:
     location, listed = open_location(str(tmp_path)), []
     monkeypatch.setattr(location, "is_local", False)
-    put(location, alone(1), alone(2))
-    NewestCheckpoint(location).poll()
+    put(location, base_only_manifest(1), base_only_manifest(2))
+    NewestCheckpointPoller(location).poll()
     list_all = location.list
     monkeypatch.setattr(location, "list", lambda folder: listed.append(folder) or list_all(folder))
-    assert NewestCheckpoint(location).poll().at.epoch == 2
+    assert NewestCheckpointPoller(location).poll().at.epoch == 2
     assert listed == ["commits"]
 
 
 def test_polls_become_cheap_although_a_commit_follows_each_listing(tmp_path, monkeypatch) -> None:
     location, epochs, folders = open_location(str(tmp_path)), iter(range(21, 99)), []
-    put(location, *map(alone, range(1, 21)))
-    poller, list_all = NewestCheckpoint(location), location.list
+    put(location, *map(base_only_manifest, range(1, 21)))
+    poller, list_all = NewestCheckpointPoller(location), location.list
 
     def list_after(folder, name):
         listed = [info for info in list_all(folder) if info.name > name]
-        put(location, alone(next(epochs)))
+        put(location, base_only_manifest(next(epochs)))
         return listed
 
     monkeypatch.setattr(location, "list_after", list_after)
@@ -347,13 +347,13 @@ def test_polls_become_cheap_although_a_commit_follows_each_listing(tmp_path, mon
 
 def test_a_poll_follows_a_replaced_store_whose_newest_name_sorts_first(tmp_path) -> None:
     location = open_location(str(tmp_path))
-    put(location, *map(alone, range(1, 21)))
-    poller = NewestCheckpoint(location)
+    put(location, *map(base_only_manifest, range(1, 21)))
+    poller = NewestCheckpointPoller(location)
     assert poller.poll().at.epoch == 20
     location.delete([info.name for info in location.list()])
-    put(location, alone(15), alone(2, 2))
+    put(location, base_only_manifest(15), base_only_manifest(2, 2))
     assert poller.poll().at == Cursor(2, 2)
-    put(location, alone(3, 2))
+    put(location, base_only_manifest(3, 2))
     assert poller.poll().at == Cursor(3, 2)
 
 
@@ -361,6 +361,6 @@ def test_the_manifests_of_a_catalog_share_their_common_parts_in_memory(tmp_path)
     store = open_location(str(tmp_path))
     for made in map(make_manifest, (1, 2)):
         store.write(manifest_name(made.at), [encode_manifest(made)])
-    first, second = CheckpointCatalog(store).survey().oldest_first()
+    first, second = CheckpointCatalog(store).take_inventory().oldest_first()
     assert first.description is second.description
     assert first.shards[0].blocks[0] is second.shards[0].blocks[0]

@@ -15,15 +15,15 @@ from tests.ps.fids import same_bucket
 from tests.ps.store.blocks_by_hand import (
     SHAPES,
     Held,
-    held_by,
     make_block,
     random_chain,
+    state_after,
     table_delta,
 )
 from tests.ps.store.folder import folder
 from trilith.base.errors import CorruptFileError, ShapeError, SpecError
 from trilith.ps.block.block import Cursor
-from trilith.ps.block.header import header_of
+from trilith.ps.block.header import block_header
 from trilith.ps.store import base_format
 from trilith.ps.store.base_reader import BaseReader
 from trilith.ps.store.block_file import write_block
@@ -41,8 +41,8 @@ if TYPE_CHECKING:
 PLENTY = 1 << 30
 
 
-def held_in(location: Location, at: Cursor) -> Held:
-    return held_by({name: rows} for name, rows in BaseReader(location, 2, at).rows())
+def read_base_state(location: Location, at: Cursor) -> Held:
+    return state_after({name: rows} for name, rows in BaseReader(location, 2, at).read_rows())
 
 
 def chain_of(base: Cursor | None, blocks: Sequence[Block]) -> ShardChain:
@@ -75,7 +75,7 @@ def test_compacted_chain_has_the_same_content_as_its_blocks(
             size = compact(location, chain, memory_bytes=memory_bytes)
         base, done = chain.cursor, at
         assert size == len(files.files[base_name(2, base)])
-        assert held_in(location, base) == held_by(block.tables for block in blocks[:at])
+        assert read_base_state(location, base) == state_after(block.tables for block in blocks[:at])
         assert header is not None
         reader = BaseReader(location, 2, base)
         assert_same(reader.header, header)
@@ -115,9 +115,9 @@ def test_compaction_handles_empty_new_and_emptied_tables() -> None:
     for i, block in enumerate(blocks):
         compact(location, chain_of(base, [block]), memory_bytes=PLENTY)
         base = block.cursor
-        assert held_in(location, base) == held_by(b.tables for b in blocks[: i + 1])
+        assert read_base_state(location, base) == state_after(b.tables for b in blocks[: i + 1])
     tables = BaseReader(location, 2, Cursor(4, 1)).tables
-    assert {name: table.rows for name, table in tables.items()} == {"items": 1, "users": 0}
+    assert {name: table.row_count for name, table in tables.items()} == {"items": 1, "users": 0}
 
 
 def test_compacting_large_blocks_into_a_small_base_uses_little_memory(
@@ -135,7 +135,7 @@ def test_compacting_large_blocks_into_a_small_base_uses_little_memory(
     compact(location, chain_of(None, blocks[:1]), memory_bytes=PLENTY)
     files.reads.clear()
     compact(location, chain_of(Cursor(1, 1), blocks[1:]), memory_bytes=250_000)
-    assert held_in(location, Cursor(2, 1)) == held_by(block.tables for block in blocks)
+    assert read_base_state(location, Cursor(2, 1)) == state_after(block.tables for block in blocks)
     sizes = [s.size_bytes for s in BaseReader(location, 2, Cursor(2, 1)).tables["users"].sections]
     assert 128 < len(sizes) < 256
     assert max(sizes) < 6000
@@ -159,7 +159,7 @@ def test_bucket_may_be_larger_than_a_section(monkeypatch: pytest.MonkeyPatch) ->
     for i, block in enumerate(blocks):
         write_block(location, block)
         compact(location, chain_of(blocks[0].cursor if i else None, [block]), memory_bytes=PLENTY)
-    assert held_in(location, Cursor(2, 1)) == held_by(block.tables for block in blocks)
+    assert read_base_state(location, Cursor(2, 1)) == state_after(block.tables for block in blocks)
 
 
 def test_corrupt_or_broken_chain_produces_no_base_snapshot() -> None:
@@ -236,5 +236,5 @@ def test_chain_header_describes_a_base_snapshot_at_the_chain_cursor() -> None:
     header = ChainReader(location, chain_of(None, blocks)).header()
     assert header is not None
     assert (header.base, header.cursor, header.after) == (True, blocks[-1].cursor, None)
-    assert_same(header, header_of(header))
+    assert_same(header, block_header(header))
     assert ChainReader(location, chain_of(None, [])).header() is None

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import fsspec
 import pytest
 
-from tests.ps.store.leases import elsewhere, take
+from tests.ps.store.leases import remote_holder, take_lease
 from tests.ps.store.s3_dialects import Dialect, s3_dialect
 from trilith.base.clock import ManualClock
 from trilith.base.errors import StoreInUseError, StoreUnavailableError
@@ -48,7 +48,7 @@ def dialect(server: Dialect) -> Dialect:
     return server
 
 
-def opened(
+def open_test_location(
     clock: ManualClock | None = None, wait: Callable[[float], object] = lambda _: None
 ) -> Location:
     """A location on the server for which no time passes but what the clock says."""
@@ -62,7 +62,7 @@ def test_create_is_exclusive_with_or_without_conditional_writes(
     dialect: Dialect, condition: str
 ) -> None:
     dialect.condition = condition
-    first, other = opened(), opened()
+    first, other = open_test_location(), open_test_location()
     for name in ("claims/a", "claims/b"):
         assert first.create(name, b"first")
         assert not other.create(name, b"second")
@@ -94,7 +94,7 @@ def test_exactly_one_concurrent_writer_creates_the_file(dialect: Dialect, condit
             rested.append(seconds)
             rest()
 
-        if opened(wait=wait).create("claims/a", b"%d" % number):
+        if open_test_location(wait=wait).create("claims/a", b"%d" % number):
             made.append(number)
         if not rested:
             rest()
@@ -104,15 +104,18 @@ def test_exactly_one_concurrent_writer_creates_the_file(dialect: Dialect, condit
         thread.start()
     for thread in threads:
         thread.join()
-    assert [b"%d" % number for number in made] == [opened().read("claims/a")]
+    assert [b"%d" % number for number in made] == [open_test_location().read("claims/a")]
 
 
 def test_lease_is_exclusive_if_the_server_ignores_write_conditions(
     dialect: Dialect, clock: ManualClock
 ) -> None:
     dialect.condition = "ignore"
-    with take(opened(), clock, elsewhere("job a")), pytest.raises(StoreInUseError, match="job a"):
-        take(opened(), clock, elsewhere("job b"))
+    with (
+        take_lease(open_test_location(), clock, remote_holder("job a")),
+        pytest.raises(StoreInUseError, match="job a"),
+    ):
+        take_lease(open_test_location(), clock, remote_holder("job b"))
 
 
 def test_slow_create_fails_if_the_server_ignores_write_conditions(dialect: Dialect) -> None:
@@ -120,7 +123,7 @@ def test_slow_create_fails_if_the_server_ignores_write_conditions(dialect: Diale
     clock = ManualClock()
     dialect.before_put = lambda _: clock.advance_s(SETTLE_S)
     with pytest.raises(StoreUnavailableError, match="does not support If-None-Match") as reported:
-        opened(clock).create("claims/a", b"late")
+        open_test_location(clock).create("claims/a", b"late")
     assert "use a store that supports conditional writes" in str(reported.value)
 
 
@@ -129,7 +132,7 @@ def test_writes_succeed_on_a_server_that_rejects_newer_checksums(
     dialect: Dialect, rejected: str
 ) -> None:
     dialect.rejected = (rejected,)
-    store = opened()
+    store = open_test_location()
     assert store.create("claims/a", b"x")
     store.write("blocks/a", [b"data"])
     assert store.read("blocks/a") == b"data"
@@ -137,7 +140,7 @@ def test_writes_succeed_on_a_server_that_rejects_newer_checksums(
 
 def test_checksums_are_sent_if_the_bucket_requires_them(dialect: Dialect) -> None:
     dialect.asks_for_checksum = True
-    store = opened()
+    store = open_test_location()
     store.write("blocks/a", [b"data"])
     assert store.create("claims/a", b"x")
     assert store.read("blocks/a") == b"data"
@@ -145,7 +148,7 @@ def test_checksums_are_sent_if_the_bucket_requires_them(dialect: Dialect) -> Non
 
 
 def test_conflicting_writes_are_retried(dialect: Dialect) -> None:
-    store = opened()
+    store = open_test_location()
     assert store.create("claims/a", b"x")
     dialect.answers = [(409, "ConditionalRequestConflict")] * 2
     assert store.create("claims/b", b"x")
@@ -166,4 +169,4 @@ def test_server_error_is_reported_with_advice(
 ) -> None:
     dialect.answers = [(status, code)] * 4
     with pytest.raises(StoreUnavailableError, match=f"{code}: .*; .*{what_to_do}"):
-        opened().write("blocks/a", [b"x"])
+        open_test_location().write("blocks/a", [b"x"])

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 import xxhash
 
-from tests.ps.store.blocks_by_hand import held_by, make_block, table_delta, write_base
-from tests.ps.store.leases import elsewhere, take
+from tests.ps.store.blocks_by_hand import make_block, state_after, table_delta, write_base
+from tests.ps.store.leases import remote_holder, take_lease
 from tests.ps.store.manifests import chain, make_manifest
 from tests.ps.store.models import specs
 from tests.ps.store.test_verify import fill
@@ -36,8 +36,8 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.checkpoint_reader import ChainReader, CheckpointReader
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.definition import Definition, read_definition, write_definition
-from trilith.ps.store.envelope import FileKind, open_record, seal_record
-from trilith.ps.store.inventory import names_of
+from trilith.ps.store.envelope import FileKind, decode_record, encode_record
+from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.lease_record import LeaseRecord, encode_lease
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import (
@@ -46,13 +46,13 @@ from trilith.ps.store.names import (
     block_name,
     lease_name,
     manifest_name,
-    merged_at,
-    retired_name,
-    snapshot_file,
+    merged_cursor,
+    retired_offsets_name,
+    snapshot_file_name,
 )
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer, ResumeSpec
-from trilith.ps.store.retired import write_retired
+from trilith.ps.store.retired import write_retired_offsets
 from trilith.ps.store.serving_record import (
     HeldModels,
     ModelSource,
@@ -60,8 +60,8 @@ from trilith.ps.store.serving_record import (
     read_serving_record,
     write_serving_record,
 )
-from trilith.ps.store.snapshots import create_snapshot, delete_snapshot, is_held
-from trilith.ps.store.verify import verify
+from trilith.ps.store.snapshots import create_snapshot, delete_snapshot, is_publishing_paused
+from trilith.ps.store.verify import verify_store
 
 RNG = np.random.default_rng(0)
 ROWS = {"users": table_delta(RNG, (3, 2), range(50))}
@@ -104,7 +104,7 @@ def test_footer_of_any_length_is_read_completely(store, monkeypatch, tail_bytes)
     monkeypatch.setattr(base_reader, "_TAIL_BYTES", tail_bytes)
     write_base(store, block := make_block(1, ROWS, base=True))
     reader = BaseReader(store, block.shard, block.cursor)
-    assert held_by({name: rows} for name, rows in reader.rows()) == held_by([ROWS])
+    assert state_after({name: rows} for name, rows in reader.read_rows()) == state_after([ROWS])
 
 
 @pytest.mark.parametrize(
@@ -130,9 +130,9 @@ def test_a_large_block_is_read_twice_and_counted_once(store, monkeypatch):
     reports, counted = [], []
     size = write_block(store, block := make_block(1, ROWS), lambda: reports.append(1))
     head, pieces = read_in_pieces(store, block.shard, block.cursor, counted.append)
-    assert (head.cursor, held_by({name: rows} for name, rows in pieces)) == (
+    assert (head.cursor, state_after({name: rows} for name, rows in pieces)) == (
         block.cursor,
-        held_by([ROWS]),
+        state_after([ROWS]),
     )
     assert 0.7 * size < sum(counted) <= 1.1 * size
     assert len(reports) >= size / 100
@@ -140,20 +140,20 @@ def test_a_large_block_is_read_twice_and_counted_once(store, monkeypatch):
 
 def test_misnamed_metadata_files_fail_verification(store):
     fill(store)
-    offsets, missing = retired_name(1), retired_name(3)
-    write_retired(store, retired_name(2), {"p": 1})
+    offsets, missing = retired_offsets_name(1), retired_offsets_name(3)
+    write_retired_offsets(store, retired_offsets_name(2), {"p": 1})
     for name, copy in (
         (lease_name(1), lease_name(2)),
-        (snapshot_file("good"), snapshot_file("other")),
-        (snapshot_file("good"), snapshot_file("a")),
-        (retired_name(2), offsets),
+        (snapshot_file_name("good"), snapshot_file_name("other")),
+        (snapshot_file_name("good"), snapshot_file_name("a")),
+        (retired_offsets_name(2), offsets),
     ):
         store.write(copy, [store.read(name)])
     for epoch, file in ((6, offsets), (7, missing)):
         made = replace(make_manifest(epoch, [chain(0, 3, ())]), positions={file: 1})
         store.write(manifest_name(made.at), [encode_manifest(made)])
-    report = verify(store)
-    names = {lease_name(2), snapshot_file("other"), snapshot_file("a"), offsets, missing}
+    report = verify_store(store)
+    names = {lease_name(2), snapshot_file_name("other"), snapshot_file_name("a"), offsets, missing}
     assert {problem.name for problem in report.problems} == names
     assert report.newest_intact == Cursor(5, 1)
     catalog = CheckpointCatalog(store)
@@ -167,8 +167,8 @@ def test_misnamed_metadata_files_fail_verification(store):
 def test_verification_counts_the_bytes_of_checkpoints_and_leases(store):
     fill(store)
     in_folders = [info.size for info in store.list() if "/" in info.name]
-    assert verify(store).bytes == sum(in_folders)
-    alone = verify(store, only=Cursor(5, 1))
+    assert verify_store(store).bytes == sum(in_folders)
+    alone = verify_store(store, only=Cursor(5, 1))
     assert (alone.files, alone.bytes) == (
         6,
         CheckpointCatalog(store).checkpoints()[-1].bytes_to_read,
@@ -178,7 +178,7 @@ def test_verification_counts_the_bytes_of_checkpoints_and_leases(store):
 def test_checkpoints_pruned_during_selection_are_skipped(store, monkeypatch):
     fill(store)
     catalog = CheckpointCatalog(store)
-    survey, newest = catalog.survey, [manifest_name(Cursor(epoch, 1)) for epoch in (5, 4)]
+    survey, newest = catalog.take_inventory, [manifest_name(Cursor(epoch, 1)) for epoch in (5, 4)]
 
     def pruned_after():
         found = survey()
@@ -186,7 +186,7 @@ def test_checkpoints_pruned_during_selection_are_skipped(store, monkeypatch):
         store.write(newest[1], [b"damaged"])
         return found
 
-    monkeypatch.setattr(catalog, "survey", pruned_after)
+    monkeypatch.setattr(catalog, "take_inventory", pruned_after)
     assert catalog.newest_intact(at_most=Cursor(5, 1)).at == Cursor(3, 1)
 
 
@@ -204,7 +204,7 @@ def test_the_definition_and_traffic_shares_read_back_exactly(store):
     write_serving_record(store, record := ServingRecord(1, "a", {"b": 1.0, "c": 0.000_001}))
     assert (read_definition(store), read_serving_record(store)) == (definition, record)
     for fields in ([1, "", [["b", 1_000_001]], []], [1, "", []], [1, "", [], [], None, None]):
-        store.write(SERVING, [seal_record(FileKind.SERVING, fields)])
+        store.write(SERVING, [encode_record(FileKind.SERVING, fields)])
         with pytest.raises(CorruptFileError):
             read_serving_record(store)
 
@@ -214,19 +214,19 @@ def test_process_that_loses_the_lease_race_reports_the_winner(store, clock, monk
 
     def overtaken(name, data):
         if name == lease_name(1):
-            create(lease_name(2), encode_lease(LeaseRecord(2, elsewhere("winner"), 0, 0, 1)))
+            create(lease_name(2), encode_lease(LeaseRecord(2, remote_holder("winner"), 0, 0, 1)))
         return create(name, data)
 
     monkeypatch.setattr(store, "create", overtaken)
     with pytest.raises(StoreInUseError, match=r"winner \(process \d+ on far\)"):
-        take(store, clock)
+        take_lease(store, clock)
 
 
 def test_a_token_that_the_store_rejects_but_does_not_list_is_not_issued(store, clock, monkeypatch):
-    with take(store, clock) as lease:
+    with take_lease(store, clock) as lease:
         monkeypatch.setattr(store, "create", lambda *_: False)
         with pytest.raises(StoreUnavailableError, match="does not list it"):
-            lease.advance()
+            lease.next_fencing_token()
         assert lease.fencing_token == 1
 
 
@@ -269,7 +269,7 @@ def test_file_name_and_metadata_formats_are_stable():
     at = Cursor(42, 2)
     assert [
         block_name(3, at),
-        block_name(3, merged_at(at)),
+        block_name(3, merged_cursor(at)),
         base_name(3, at),
         manifest_name(at),
     ] == [
@@ -280,16 +280,16 @@ def test_file_name_and_metadata_formats_are_stable():
     ]
     kinds = "IDENTITY", "LEASE", "MANIFEST", "SNAPSHOT", "SERVING", "DEFINITION", "RETIRED"
     for number, kind in enumerate(kinds, 1):
-        assert seal_record(FileKind[kind], [])[:-16] == b"TLRC\2\0%c\0\1\0\0\0\x90" % number
-    assert base_format.prelude()[:-16] == b"TLBS\1" + bytes(43)
-    assert [base_format.padded(size) for size in (0, 1, 64, 65)] == [0, 64, 64, 128]
+        assert encode_record(FileKind[kind], [])[:-16] == b"TLRC\2\0%c\0\1\0\0\0\x90" % number
+    assert base_format.current_prelude()[:-16] == b"TLBS\1" + bytes(43)
+    assert [base_format.padded_size(size) for size in (0, 1, 64, 65)] == [0, 64, 64, 128]
 
 
 def test_each_metadata_file_is_written_with_its_kind_code(store):
     fill(store)
     write_definition(store, Definition("", ""))
     write_serving_record(store, ServingRecord())
-    write_retired(store, retired_name(1), {})
+    write_retired_offsets(store, retired_offsets_name(1), {})
     files = [info.name for info in store.list() if not info.name.startswith(("b", "store.lock"))]
     assert {name.partition("/")[0]: store.read(name)[6] for name in files} == {
         "store.identity": 1,
@@ -304,10 +304,10 @@ def test_each_metadata_file_is_written_with_its_kind_code(store):
 
 @pytest.mark.parametrize("declared", [0, 1])
 def test_a_record_must_declare_the_size_of_its_payload(declared):
-    content = bytearray(seal_record(FileKind.LEASE, [7])[:-16])
+    content = bytearray(encode_record(FileKind.LEASE, [7])[:-16])
     content[8] = declared
     with pytest.raises(CorruptFileError, match=f"payload of 2 bytes, but declares {declared}"):
-        open_record(FileKind.LEASE, bytes(content) + xxhash.xxh3_128_digest(content), "file")
+        decode_record(FileKind.LEASE, bytes(content) + xxhash.xxh3_128_digest(content), "file")
 
 
 def test_manifest_pruned_between_listing_and_reading_is_skipped(store, monkeypatch):
@@ -381,9 +381,9 @@ def test_checksum_mismatch_is_detected_in_both_directions(store, checksum):
             "file", b"\x90", base_format._TRAILER.pack(checksum, 1, b"TLBS.end"), 1
         )
     with pytest.raises(CorruptFileError, match=r"not a base snapshot: it begins with b'TLBS'$"):
-        base_format.check_prelude("file", base_format.prelude()[:-16] + checksum)
+        base_format.check_prelude("file", base_format.current_prelude()[:-16] + checksum)
     with pytest.raises(CorruptFileError, match="have checksum"):
-        open_record(FileKind.LEASE, seal_record(FileKind.LEASE, [7])[:-16] + checksum, "file")
+        decode_record(FileKind.LEASE, encode_record(FileKind.LEASE, [7])[:-16] + checksum, "file")
     write_base(store, block := make_block(1, ROWS, base=True))
     reader = BaseReader(store, block.shard, block.cursor)
     section = replace(reader.tables["users"].sections[0], checksum=checksum)
@@ -401,7 +401,7 @@ def test_truncated_file_is_reported_with_its_end_offset(store):
         store.write(base_name(0, Cursor(1, 1)), [bytes(size)])
         with pytest.raises(CorruptFileError, match=fault):
             BaseReader(store, 0, Cursor(1, 1))
-    record = seal_record(FileKind.LEASE, [7])
+    record = encode_record(FileKind.LEASE, [7])
     for data, fault in (
         (record[:27], "too short"),
         (record[:28], "has 28 of 30 bytes"),
@@ -409,11 +409,11 @@ def test_truncated_file_is_reported_with_its_end_offset(store):
         (b"Z" + record[1:], "not a Trilith file"),
     ):
         with pytest.raises(CorruptFileError, match=fault):
-            open_record(FileKind.LEASE, data, "file")
+            decode_record(FileKind.LEASE, data, "file")
 
 
 def test_failed_first_write_of_a_base_snapshot_is_reported_and_leaves_no_file(store, monkeypatch):
-    monkeypatch.setattr(BaseWriter, "_write", Mock(side_effect=StoreUnavailableError("full")))
+    monkeypatch.setattr(BaseWriter, "_write_bytes", Mock(side_effect=StoreUnavailableError("full")))
     with pytest.raises(StoreUnavailableError, match="full"), BaseWriter(store, 2, Cursor(1, 1)):
         pytest.fail("the error was lost")
     assert store.list() == store.list_unfinished() == []
@@ -425,7 +425,7 @@ def test_a_table_must_keep_its_shape_within_a_checkpoint(store, shape):
     write_block(store, make_block(2, {"users": table_delta(RNG, shape, [1])}, shard=0))
     made = replace(make_manifest(2, [chain(0, 1, [2])]), model="m")
     with pytest.raises(ShapeError, match="different row shapes"):
-        CheckpointReader(store, made).rows(0, 1_024)
+        CheckpointReader(store, made).read_rows(0, 1_024)
     with pytest.raises(
         ShapeError, match=f"from 3 weights and 2 state values to {shape[0]} and {shape[1]} "
     ):
@@ -440,7 +440,7 @@ def test_verification_and_reading_agree_on_a_non_consecutive_block(store, base, 
     fill(store)
     made = make_manifest(6, [chain(0, base, blocks)])
     store.write(manifest_name(made.at), [encode_manifest(made)])
-    [state] = verify(store, only=made.at).checkpoints
+    [state] = verify_store(store, only=made.at).checkpoints
     assert [fault.fault for fault in state.faults] == [
         f"follows epoch {blocks[-1] - 1} of generation 1, but the checkpoint lists it after {after}"
     ]
@@ -452,7 +452,7 @@ def test_checkpoint_with_missing_files_has_its_remaining_files_verified(store):
     fill(store)
     missing = [base_name(0, Cursor(3, 1)), block_name(1, Cursor(4, 1))]
     store.delete(missing)
-    found = verify(store, only=Cursor(5, 1))
+    found = verify_store(store, only=Cursor(5, 1))
     assert ([str(problem) for problem in found.problems], found.files) == (
         [f"{name}: is missing" for name in missing],
         4,
@@ -463,10 +463,10 @@ def test_checkpoint_with_missing_files_has_its_remaining_files_verified(store):
 def test_dry_run_keeps_snapshots_and_last_good_marks_a_hold(store):
     fill(store)
     create_snapshot(CheckpointCatalog(store), "unrelated", Cursor(3, 1), now_us=0)
-    assert not is_held(store)
+    assert not is_publishing_paused(store)
     create_snapshot(CheckpointCatalog(store), "last-good", Cursor(3, 1), now_us=0)
     delete_snapshot(store, "last-good", dry_run=True)
-    assert is_held(store)
+    assert is_publishing_paused(store)
     delete_snapshot(store, "last-good")
     with pytest.raises(NoCheckpointError, match=r"it has 'good', 'unrelated'$"):
         delete_snapshot(store, "last-good", dry_run=True)
@@ -479,15 +479,15 @@ def test_a_named_checkpoint_avoids_missing_files_if_it_can(store):
     fill(store)
     catalog, base = CheckpointCatalog(store), base_name(0, Cursor(3, 1))
     store.delete([base])
-    assert base not in names_of(catalog.named("4"))
+    assert base not in manifest_file_names(catalog.read_named("4"))
     store.delete([block_name(0, Cursor(2, 1))])
-    assert base in names_of(catalog.named("4"))
+    assert base in manifest_file_names(catalog.read_named("4"))
     assert [info.missing_files for info in catalog.checkpoints()] == [0, 1, 1, 1, 1]
 
 
 def test_files_that_only_resemble_those_of_a_store_are_not_counted(store):
     fill(store)
-    before, at = CheckpointCatalog(store).survey(), Cursor(9, 1)
+    before, at = CheckpointCatalog(store).take_inventory(), Cursor(9, 1)
     strays = [
         block_name(0, at).replace(".block", ".base"),
         base_name(0, at).replace(".base", ".block"),
@@ -500,8 +500,11 @@ def test_files_that_only_resemble_those_of_a_store_are_not_counted(store):
     ]
     for name in strays:
         store.write(name, [b""])
-    assert CheckpointCatalog(store).survey() == before
-    assert (verify(store).problems, verify(store).strangers) == ((), tuple(sorted(strays)))
+    assert CheckpointCatalog(store).take_inventory() == before
+    assert (verify_store(store).problems, verify_store(store).strangers) == (
+        (),
+        tuple(sorted(strays)),
+    )
 
 
 def test_hold_record_round_trips(store):

@@ -15,7 +15,7 @@ from trilith.ps.features import FeatureDescription
 from trilith.ps.optimizers import OPTIMIZERS
 from trilith.ps.shard.shard import ShardSpec
 from trilith.ps.store.dense_fit import DenseFit, PartNames
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
@@ -42,7 +42,7 @@ def places(parts: Parts) -> I64:
     return np.concatenate([begins[name] + np.arange(extent) for name, extent in PARTS])
 
 
-def spread(values: F32, parts: Parts) -> F32:
+def expand_to_parts(values: F32, parts: Parts) -> F32:
     """An array of PARTS along its outer axes, with zeros where the parts are new."""
     width = sum(extent for _, extent in parts)
     out = np.zeros((width, 2, width), np.float32)
@@ -62,17 +62,23 @@ def test_training_continues_unchanged_after_dense_parts_are_rearranged(
     grads = rng.normal(size=(6, *before.shape)).astype(np.float32)
     for grad in grads[:3]:
         stored.apply({"w": grad})
-    fit = DenseFit(describe([ShardSpec("m", (), (before,))]), [ShardSpec("m", (), (after,))], SAME)
-    assert bool(fit.changed) == (wanted != PARTS)
+    fit = DenseFit(
+        describe_model([ShardSpec("m", (), (before,))]), [ShardSpec("m", (), (after,))], SAME
+    )
+    assert bool(fit.changed_variables) == (wanted != PARTS)
     fitted = DenseStore([after], seed=3)
     fitted.restore({"w": fit("w", stored.export()["w"])})
-    np.testing.assert_array_equal(fitted.values()["w"], spread(stored.values()["w"], wanted))
+    np.testing.assert_array_equal(
+        fitted.copy_weights()["w"], expand_to_parts(stored.copy_weights()["w"], wanted)
+    )
     if optimizer in ("rowwise_adagrad", "group_lasso_ftrl", "kalman"):
         return  # they sum over the whole variable, whose order and size are others
     for grad in grads[3:]:
         stored.apply({"w": grad})
-        fitted.apply({"w": spread(grad, wanted)})
-    np.testing.assert_array_equal(fitted.values()["w"], spread(stored.values()["w"], wanted))
+        fitted.apply({"w": expand_to_parts(grad, wanted)})
+    np.testing.assert_array_equal(
+        fitted.copy_weights()["w"], expand_to_parts(stored.copy_weights()["w"], wanted)
+    )
 
 
 def test_reset_part_is_initialized_as_in_a_new_model() -> None:
@@ -80,11 +86,11 @@ def test_reset_part_is_initialized_as_in_a_new_model() -> None:
     shard = ShardSpec("m", (), (spec,), seed=3)
     learned = DenseStore([spec], seed=3)
     learned.apply({"w": np.ones(spec.shape, np.float32)})
-    fit = DenseFit(describe([shard]), [shard], PartNames(None, None, {"b"}))
+    fit = DenseFit(describe_model([shard]), [shard], PartNames(None, None, {"b"}))
     fitted = fit("w", learned.export()["w"]).weights
     kept = [0, 1, 3, 4, 5]
-    new = DenseStore([spec], seed=3).values()["w"]
+    new = DenseStore([spec], seed=3).copy_weights()["w"]
     np.testing.assert_array_equal(fitted[2], new[2])
     np.testing.assert_array_equal(fitted[:, :, 2], new[:, :, 2])
     everywhere = np.ix_(kept, [0, 1], kept)
-    np.testing.assert_array_equal(fitted[everywhere], learned.values()["w"][everywhere])
+    np.testing.assert_array_equal(fitted[everywhere], learned.copy_weights()["w"][everywhere])

@@ -15,8 +15,8 @@ from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.shard import ShardSpec
-from trilith.ps.store.compatibility import differences
-from trilith.ps.store.description import describe, ttl_in
+from trilith.ps.store.compatibility import find_incompatibilities
+from trilith.ps.store.description import describe_model, parse_slot_ttl
 from trilith.ps.store.manifest import decode_manifest, encode_manifest
 from trilith.ps.store.names import manifest_name
 from trilith.ps.table.spec import SlotPolicy, TableSpec
@@ -41,11 +41,11 @@ def spec(
     return ShardSpec("model", tables, dense, **changes)
 
 
-STORED = describe([spec()])
+STORED = describe_model([spec()])
 
 
 def differences_to(job: ShardSpec, *reset: str) -> list[str]:
-    return differences(STORED, describe([job]), reset)
+    return find_incompatibilities(STORED, describe_model([job]), reset)
 
 
 def users(**changes: Any) -> ShardSpec:
@@ -54,7 +54,7 @@ def users(**changes: Any) -> ShardSpec:
 
 def test_description_combines_all_shard_specs() -> None:
     first, other = spec(dense=(WEIGHTS,)), spec(dense=(BIAS,), shard=1)
-    assert describe([first, other]) == STORED
+    assert describe_model([first, other]) == STORED
     assert STORED.tables["users"].slots == {
         1: "kept 60 s, admitted after 3 occurrences",
         2: "kept for ever, all admitted",
@@ -62,7 +62,7 @@ def test_description_combines_all_shard_specs() -> None:
     assert STORED.dense["w"].state_size == 8
     for wrong in ([], [first, spec(seed=1)], [first, users(width=2)]):
         with pytest.raises(SpecError):
-            describe(wrong)
+            describe_model(wrong)
 
 
 @pytest.mark.parametrize(
@@ -146,8 +146,8 @@ def test_reset_parts_may_differ() -> None:
 )
 def test_the_settings_of_a_slot_are_stored_as_text(settings, words):
     table = TableSpec("t", 1, Sgd(), slots=(SlotPolicy(0, **settings),))
-    assert describe([ShardSpec("m", (table,))]).tables["t"].slots == {0: words}
-    assert ttl_in(words) == settings.get("ttl_s")
+    assert describe_model([ShardSpec("m", (table,))]).tables["t"].slots == {0: words}
+    assert parse_slot_ttl(words) == settings.get("ttl_s")
 
 
 def test_a_manifest_records_which_variables_are_sliced():

@@ -26,13 +26,13 @@ from trilith.ps.state.counters import WindowedCounters
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.checkpoint_reader import CheckpointReader
 from trilith.ps.store.compaction import compact
-from trilith.ps.store.description import TableDescription, describe
+from trilith.ps.store.description import TableDescription, describe_model
 from trilith.ps.store.diff import DenseDiff, TableDiff, diff_checkpoints
 from trilith.ps.store.inspection import (
     count_expired,
+    estimate_occurrences,
     inspect_fid,
     inspect_slot,
-    occurrences,
 )
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.reshard import reshard_bases
@@ -47,7 +47,7 @@ FIRST = 1 << 48
 
 
 def committed(job: Job) -> Manifest:
-    return replace(job.commit(), description=describe(specs(len(job.shards))))
+    return replace(job.commit(), description=describe_model(specs(len(job.shards))))
 
 
 def with_bases(location: Location, manifest: Manifest) -> Manifest:
@@ -244,7 +244,7 @@ def test_a_checkpoint_has_as_many_expired_rows_as_its_shards(
     job.seal()
     expected = dict.fromkeys(("factors", "linear", "unused"), 0)
     for shard in job.shards:
-        for table, rows in shard.count_overdue(now_s=18).items():
+        for table, rows in shard.count_expired(now_s=18).items():
             expected[table] += rows
     assert expected["factors"] > 0
     assert count_expired(location, committed(job), memory_bytes=memory_bytes) == expected
@@ -256,7 +256,7 @@ def test_occurrences_equal_the_kernels_counts(after: int) -> None:
     counting = AdmissionFilter({0: AdmitAfter(after)}, remembered_fids=64, window_s=20)
     fids = rng.integers(0, 1 << 48, 60, dtype=np.uint64)
     for now_s in range(1, 40):
-        counting.advance(now_s)
+        counting.advance_clock(now_s)
         for at in rng.integers(0, len(fids), 10):
             add(counting, fids[at : at + 1], int(rng.integers(1, 4)))
         state = counting.export()
@@ -265,7 +265,7 @@ def test_occurrences_equal_the_kernels_counts(after: int) -> None:
             copy = AdmissionFilter({0: AdmitAfter(after)}, remembered_fids=64, window_s=20)
             copy.apply(state, replace=True)
             copy.arrays[5][2] = 1 << 40  # no fid ends the period
-            assert occurrences(state, int(fids[at])) == add(copy, fids[at : at + 1])[0] - 1
+            assert estimate_occurrences(state, int(fids[at])) == add(copy, fids[at : at + 1])[0] - 1
 
 
 @pytest.mark.system
@@ -406,7 +406,7 @@ def test_an_inspected_row_has_its_own_statistics(holding, monkeypatch):
     )
 
     def decode(_rule, rows, _features, now_s):
-        return SimpleNamespace(in_words=lambda at, _: (len(rows), rows[at, 0], now_s))
+        return SimpleNamespace(describe_row=lambda at, _: (len(rows), rows[at, 0], now_s))
 
     monkeypatch.setattr("trilith.ps.store.inspection.decode_counters", decode)
     [slot] = inspect_slot(holding.location, made, 1)

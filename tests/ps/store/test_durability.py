@@ -8,7 +8,12 @@ import pytest
 
 from trilith.base.errors import FileMissingError, StoreError, StoreUnavailableError
 from trilith.ps.store import local
-from trilith.ps.store.location import FileInfo, forget, is_left_behind, temporary_name
+from trilith.ps.store.location import (
+    FileInfo,
+    is_orphaned_temp_file,
+    release_temporary_name,
+    reserve_temporary_name,
+)
 from trilith.ps.store.opening import open_location
 
 
@@ -115,8 +120,8 @@ def test_a_large_file_is_written_back_in_adjacent_parts(tmp_path, monkeypatch):
 
 
 def test_a_temporary_name_of_another_machine_is_skipped(tmp_path):
-    taken = temporary_name("file")
-    forget(taken)
+    taken = reserve_temporary_name("file")
+    release_temporary_name(taken)
     prefix, _, number = taken.rpartition("-")
     (other := tmp_path / f"{prefix}-{int(number) + 1}").write_bytes(b"theirs")
     store = open_location(str(tmp_path))
@@ -125,10 +130,10 @@ def test_a_temporary_name_of_another_machine_is_skipped(tmp_path):
 
 
 def test_only_temporary_files_without_a_local_writer_count_as_leftovers():
-    name = temporary_name("file")
-    assert not any(map(is_left_behind, (name, "1-2", "file.tmp-x-2", "file.tmp-1-x")))
-    forget(name)
-    assert is_left_behind(name)
+    name = reserve_temporary_name("file")
+    assert not any(map(is_orphaned_temp_file, (name, "1-2", "file.tmp-x-2", "file.tmp-1-x")))
+    release_temporary_name(name)
+    assert is_orphaned_temp_file(name)
 
 
 def test_file_deleted_during_a_listing_does_not_hide_other_files(tmp_path, monkeypatch):

@@ -65,7 +65,7 @@ class _Server(BaseHTTPRequestHandler):
         condition = parse_qs(urlsplit(self.path).query).get("ifGenerationMatch", [None])[0]
         data = content.partition(b"\n\n")[2].removesuffix(b"\n")
         if self.store(name, data, condition, 412, "conditionNotMet"):
-            self.respond(200, self.described(name), Content_Type="application/json")
+            self.respond(200, self.with_stats(name), Content_Type="application/json")
 
     def do_PUT(self) -> None:
         """Azure."""
@@ -89,7 +89,7 @@ class _Server(BaseHTTPRequestHandler):
         elif name not in self.files:
             self.respond(404, x_ms_error_code="BlobNotFound")
         elif path.startswith("/storage/") and query.get("alt") != ["media"]:
-            self.respond(200, self.described(name), Content_Type="application/json")
+            self.respond(200, self.with_stats(name), Content_Type="application/json")
         else:
             data = self.files[name]
             size = f"bytes 0-{len(data) - 1}/{len(data)}"
@@ -105,7 +105,7 @@ class _Server(BaseHTTPRequestHandler):
     def do_HEAD(self) -> None:
         self.do_GET()
 
-    def described(self, name: str) -> bytes:
+    def with_stats(self, name: str) -> bytes:
         size = str(len(self.files[name]))
         return json.dumps(
             {"name": name, "bucket": "bucket", "size": size, "generation": "1"}

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.ps.store.inventory import Inventory
-from trilith.ps.store.retention import plan
+from trilith.ps.store.retention import plan_pruning
 from trilith.ps.store.settings import KeepSection, StoreSection
 
 DAY = 1_440
@@ -23,7 +23,7 @@ def ages(minutes, keep=KEEP):
             found = Inventory(
                 bases={(0, at): 1 for at in kept}, manifests=kept, manifest_files=kept
             )
-            for at in plan(found, keep, now_us=made.created_us).checkpoints:
+            for at in plan_pruning(found, keep, now_us=made.created_us).checkpoints:
                 del kept[at]
             yield sorted(now - manifest.created_us // 60_000_000 for manifest in kept.values())
 

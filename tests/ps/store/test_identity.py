@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.ps.store.leases import take
+from tests.ps.store.leases import take_lease
 from trilith.base.errors import CorruptFileError, ForeignFileError
-from trilith.ps.store.envelope import FileKind, seal_record
+from trilith.ps.store.envelope import FileKind, encode_record
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.names import IDENTITY
 
@@ -21,21 +21,21 @@ pytestmark = pytest.mark.system
 
 def test_first_writer_creates_the_store_identity(location: Location, clock: ManualClock) -> None:
     assert read_identity(location) is None
-    take(location, clock).release()
+    take_lease(location, clock).release()
     identity = read_identity(location)
     assert identity is not None
     assert identity.created_us == clock.now_us()
     location.write(IDENTITY, [b"damaged"])
     with pytest.raises(CorruptFileError):
         read_identity(location)
-    take(location, clock)
+    take_lease(location, clock)
     assert read_identity(location) is not None
 
 
 def test_store_with_a_different_layout_is_not_modified(
     location: Location, clock: ManualClock
 ) -> None:
-    location.write(IDENTITY, [seal_record(FileKind.IDENTITY, [2, 0])])
+    location.write(IDENTITY, [encode_record(FileKind.IDENTITY, [2, 0])])
     with pytest.raises(ForeignFileError, match="version 2"):
-        take(location, clock)
+        take_lease(location, clock)
     assert [info.name for info in location.list()] == [IDENTITY]

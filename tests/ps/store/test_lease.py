@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.ps.store.leases import LEASE_S, elsewhere, take
+from tests.ps.store.leases import LEASE_S, remote_holder, take_lease
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreError, StoreInUseError, StoreUnavailableError
 from trilith.ps.store.lease import StoreLease
-from trilith.ps.store.lease_record import LeaseHolder, lease_in_force, read_leases
+from trilith.ps.store.lease_record import LeaseHolder, active_lease, read_leases
 from trilith.ps.store.names import lease_name
 from trilith.ps.store.opening import open_location
 
@@ -29,19 +29,19 @@ pytestmark = pytest.mark.system
 
 def test_fencing_tokens_increase_from_one(location: Location, clock: ManualClock) -> None:
     for expected in (1, 2, 3):
-        with take(location, clock) as lease:
+        with take_lease(location, clock) as lease:
             assert lease.fencing_token == expected
             lease.check()
     assert [record.fencing_token for record in read_leases(location)] == [1, 2, 3]
-    assert take(location, clock, above=41).fencing_token == 42
+    assert take_lease(location, clock, above=41).fencing_token == 42
 
 
 def test_second_writer_is_rejected_with_the_holders_name(
     location: Location, clock: ManualClock
 ) -> None:
-    take(location, clock, elsewhere("trilith train ctr.yaml", pid=4711, admin="far:7000"))
+    take_lease(location, clock, remote_holder("trilith train ctr.yaml", pid=4711, admin="far:7000"))
     with pytest.raises(StoreInUseError) as rejected:
-        take(location, clock)
+        take_lease(location, clock)
     assert rejected.value.holder == (
         "trilith train ctr.yaml (process 4711 on far, admin service at far:7000)"
     )
@@ -49,14 +49,14 @@ def test_second_writer_is_rejected_with_the_holders_name(
 
 
 def test_a_lease_is_free_once_it_expires(location: Location, clock: ManualClock) -> None:
-    first = take(location, clock, elsewhere())
+    first = take_lease(location, clock, remote_holder())
     clock.advance_s(LEASE_S - 1)
     first.renew()
     clock.advance_s(LEASE_S - 1)
     with pytest.raises(StoreInUseError):
-        take(location, clock)
+        take_lease(location, clock)
     clock.advance_s(1)
-    second = take(location, clock)
+    second = take_lease(location, clock)
     assert second.fencing_token == 2
     with pytest.raises(FencedError, match=r"generation 2; this process \(generation 1\)"):
         first.check()
@@ -64,38 +64,38 @@ def test_a_lease_is_free_once_it_expires(location: Location, clock: ManualClock)
         first.renew()
     first.release()
     second.check()
-    assert lease_in_force(location, clock.now_us()) is not None
+    assert active_lease(location, clock.now_us()) is not None
 
 
 def test_a_released_lease_is_free_at_once(location: Location, clock: ManualClock) -> None:
-    first = take(location, clock, elsewhere())
+    first = take_lease(location, clock, remote_holder())
     first.release()
     first.release()
-    assert lease_in_force(location, clock.now_us()) is None
-    assert take(location, clock).fencing_token == 2
+    assert active_lease(location, clock.now_us()) is None
+    assert take_lease(location, clock).fencing_token == 2
 
 
 def test_takeover_fences_a_live_writer(location: Location, clock: ManualClock) -> None:
-    first = take(location, clock)
-    second = take(location, clock, elsewhere(), takeover=True)
+    first = take_lease(location, clock)
+    second = take_lease(location, clock, remote_holder(), takeover=True)
     second.check()
     with pytest.raises(FencedError):
         first.check()
     # It did not get the first one's lock, and it is respected all the same once that is let go.
     first.release()
     with pytest.raises(StoreInUseError, match="job b"):
-        take(location, clock)
+        take_lease(location, clock)
 
 
 @pytest.mark.parametrize("is_replaced_after_asking", [False, True])
 def test_process_replaced_during_startup_leaves_the_lease_to_its_successor(
     location: Location, clock: ManualClock, *, is_replaced_after_asking: bool
 ) -> None:
-    take(location, clock, elsewhere("job"))
+    take_lease(location, clock, remote_holder("job"))
     successors: list[StoreLease] = []
 
     def replace() -> None:
-        holder = LeaseHolder.of_this_process("job")
+        holder = LeaseHolder.for_this_process("job")
         successors.append(StoreLease(location, holder, clock, successor=True))
 
     def is_current() -> bool:
@@ -106,7 +106,7 @@ def test_process_replaced_during_startup_leaves_the_lease_to_its_successor(
 
     if not is_replaced_after_asking:
         replace()
-    stale = LeaseHolder.of_this_process("job")
+    stale = LeaseHolder.for_this_process("job")
     with pytest.raises(StoreInUseError, match="successor"):
         StoreLease(location, stale, clock, successor=True, is_current=is_current)
     with successors[0] as lease:
@@ -117,24 +117,24 @@ def test_file_lock_detects_a_dead_process_in_another_container(
     tmp_path: Path, clock: ManualClock
 ) -> None:
     location = open_location(str(tmp_path))
-    unseen = dataclasses.replace(LeaseHolder.of_this_process("job a"), namespace="another")
-    first = take(location, clock, unseen)
+    unseen = dataclasses.replace(LeaseHolder.for_this_process("job a"), namespace="another")
+    first = take_lease(location, clock, unseen)
     with pytest.raises(StoreInUseError):
-        take(location, clock)
+        take_lease(location, clock)
     assert first._lock is not None
     first._lock.release()  # as the kernel does
-    assert take(location, clock).fencing_token == 2
+    assert take_lease(location, clock).fencing_token == 2
 
 
 def test_lease_from_another_os_kernel_is_valid_regardless_of_the_file_lock(
     tmp_path: Path, clock: ManualClock
 ) -> None:
     location = open_location(str(tmp_path))
-    first = take(location, clock, elsewhere())
+    first = take_lease(location, clock, remote_holder())
     assert first._lock is not None
     first._lock.release()  # a network mount may keep a lock to one machine
     with pytest.raises(StoreInUseError):
-        take(location, clock)
+        take_lease(location, clock)
 
 
 @pytest.fixture
@@ -152,7 +152,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 def test_full_disk_does_not_cause_a_lease_takeover(small_disk: Path) -> None:
     location = open_location(str(small_disk / "store"))
     clock = ManualClock(SystemClock().now_us())
-    first = take(location, clock)
+    first = take_lease(location, clock)
     with (small_disk / "filler").open("wb", buffering=0) as filler:
         with suppress(OSError):
             while filler.write(bytes(4096)):
@@ -161,19 +161,19 @@ def test_full_disk_does_not_cause_a_lease_takeover(small_disk: Path) -> None:
         with pytest.raises(StoreUnavailableError, match="free up space on that disk"):
             first.renew()
         with pytest.raises(StoreInUseError, match="job a"):
-            take(location, clock)
+            take_lease(location, clock)
     (small_disk / "filler").unlink()
     first.renew()
     first.release()
-    assert take(location, clock).fencing_token == 2
+    assert take_lease(location, clock).fencing_token == 2
 
 
 def test_after_a_takeover_the_lock_is_taken_as_soon_as_it_is_free(
     tmp_path: Path, clock: ManualClock
 ) -> None:
     location = open_location(str(tmp_path))
-    first = take(location, clock)
-    second = take(location, clock, takeover=True)
+    first = take_lease(location, clock)
+    second = take_lease(location, clock, takeover=True)
     assert [record.locked for record in read_leases(location)] == [True, False]
     first.release()
     clock.advance_s(LEASE_S / 2)
@@ -184,7 +184,7 @@ def test_after_a_takeover_the_lock_is_taken_as_soon_as_it_is_free(
 def test_corrupt_lease_is_invalid_but_its_token_is_not_reused(
     location: Location, clock: ManualClock
 ) -> None:
-    first = take(location, clock, elsewhere())
+    first = take_lease(location, clock, remote_holder())
     data = bytearray(location.read(lease_name(1)))
     data[20] ^= 1
     location.write(lease_name(1), [data])
@@ -194,7 +194,7 @@ def test_corrupt_lease_is_invalid_but_its_token_is_not_reused(
     first.renew()
     assert [record.fencing_token for record in read_leases(location)] == [1]
     location.write(lease_name(1), [data])
-    assert take(location, clock).fencing_token == 2
+    assert take_lease(location, clock).fencing_token == 2
     with pytest.raises(FencedError):
         first.check()
 
@@ -203,9 +203,9 @@ def test_replacing_a_lease_under_its_own_token_fences_it(
     location: Location, clock: ManualClock
 ) -> None:
     """As happens on a store that does not know exclusive creation."""
-    first = take(location, clock)
+    first = take_lease(location, clock)
     other = open_location("memory://elsewhere")
-    take(other, clock, elsewhere(), takeover=True, above=0)
+    take_lease(other, clock, remote_holder(), takeover=True, above=0)
     location.write(lease_name(1), [other.read(lease_name(1))])
     other.delete(info.name for info in other.list())
     with pytest.raises(FencedError):
@@ -213,30 +213,30 @@ def test_replacing_a_lease_under_its_own_token_fences_it(
 
 
 def test_deleting_a_lease_stops_its_writer(location: Location, clock: ManualClock) -> None:
-    first = take(location, clock)
+    first = take_lease(location, clock)
     location.delete([lease_name(1)])
     with pytest.raises(StoreError, match="has been deleted"):
         first.check()
 
 
 def test_renewing_publishes_the_admin_service(location: Location, clock: ManualClock) -> None:
-    lease = take(location, clock)
+    lease = take_lease(location, clock)
     lease.renew()
     lease.renew(admin="127.0.0.1:7000")
     lease.renew()
-    in_force = lease_in_force(location, clock.now_us())
+    in_force = active_lease(location, clock.now_us())
     assert in_force is not None
     assert in_force.holder.admin == "127.0.0.1:7000"
 
 
 def test_newest_lease_has_the_admin_address_under_every_token(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), SystemClock()
-    lease = StoreLease(location, LeaseHolder.of_this_process("test"), clock)
+    lease = StoreLease(location, LeaseHolder.for_this_process("test"), clock)
     lease.renew("127.0.0.1:4711")
     for generation in (2, 3):
-        assert lease.advance() == generation
-        record = lease_in_force(location, clock.now_us())
+        assert lease.next_fencing_token() == generation
+        record = active_lease(location, clock.now_us())
         assert record is not None
         assert (record.fencing_token, record.holder.admin) == (generation, "127.0.0.1:4711")
     lease.release()
-    assert lease_in_force(location, clock.now_us()) is None
+    assert active_lease(location, clock.now_us()) is None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.ps.store.leases import elsewhere, take
+from tests.ps.store.leases import remote_holder, take_lease
 from trilith.base.clock import ManualClock
 from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.ps.store.lease_record import read_leases
@@ -25,15 +25,15 @@ def test_store_error_does_not_lose_the_lease(store, monkeypatch, is_written):
             create(name, data)
         raise StoreUnavailableError("timed out")
 
-    with take(store, clock) as lease:
+    with take_lease(store, clock) as lease:
         with monkeypatch.context() as patch, pytest.raises(StoreUnavailableError):  # noqa: PT012
             patch.setattr(store, "create", time_out)
-            lease.advance()
+            lease.next_fencing_token()
         clock.advance_s(20.0)
         lease.renew()
         newest = read_leases(store)[-1]
         assert (newest.fencing_token, newest.renewed_us) == (1 + is_written, clock.now_us())
-        assert lease.advance() == 2 + is_written
+        assert lease.next_fencing_token() == 2 + is_written
 
 
 def test_holder_cannot_advance_past_a_successor_that_already_exited(store, monkeypatch):
@@ -41,12 +41,12 @@ def test_holder_cannot_advance_past_a_successor_that_already_exited(store, monke
 
     def be_overtaken(name, data):
         monkeypatch.undo()
-        take(store, clock, elsewhere(), takeover=True).release()
+        take_lease(store, clock, remote_holder(), takeover=True).release()
         return create(name, data)
 
-    with take(store, clock) as lease:
+    with take_lease(store, clock) as lease:
         monkeypatch.setattr(store, "create", be_overtaken)
         with pytest.raises(FencedError):
-            lease.advance()
+            lease.next_fencing_token()
         with pytest.raises(FencedError):
             lease.check()

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.ps.store.leases import take
+from tests.ps.store.leases import take_lease
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import StoreInUseError
-from trilith.base.system import start_ticks
+from trilith.base.system import process_start_ticks
 from trilith.ps.store.lease_record import (
     LeaseHolder,
+    active_lease,
     encode_lease,
-    lease_in_force,
     read_leases,
 )
 from trilith.ps.store.names import lease_name
@@ -40,26 +40,26 @@ ROOT = Path(__file__).parents[3]
 
 def holder_of(process: subprocess.Popen[bytes]) -> LeaseHolder:
     """A process as the one that holds a lease."""
-    own = LeaseHolder.of_this_process("job a")
-    return dataclasses.replace(own, pid=process.pid, started=start_ticks(process.pid) or 0)
+    own = LeaseHolder.for_this_process("job a")
+    return dataclasses.replace(own, pid=process.pid, started=process_start_ticks(process.pid) or 0)
 
 
 def test_dead_local_process_is_detected_immediately(location: Location, clock: ManualClock) -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
-        take(location, clock, holder_of(process))
+        take_lease(location, clock, holder_of(process))
         assert read_leases(location)[0].holder.is_running()
         process.kill()
         process.wait()
     assert not read_leases(location)[0].holder.is_running()
-    assert take(location, clock).fencing_token == 2
+    assert take_lease(location, clock).fencing_token == 2
 
 
 def test_reused_pid_is_treated_as_a_different_process(
     location: Location, clock: ManualClock
 ) -> None:
-    own = LeaseHolder.of_this_process("job a")
-    take(location, clock, dataclasses.replace(own, started=own.started - 1))
-    assert take(location, clock).fencing_token == 2
+    own = LeaseHolder.for_this_process("job a")
+    take_lease(location, clock, dataclasses.replace(own, started=own.started - 1))
+    assert take_lease(location, clock).fencing_token == 2
 
 
 def test_a_zombie_process_is_dead() -> None:
@@ -80,10 +80,10 @@ def test_exactly_one_racing_thread_acquires_the_lease(
     rejected: list[str] = []
 
     def race() -> None:
-        holder = LeaseHolder.of_this_process("racer")
+        holder = LeaseHolder.for_this_process("racer")
         ready.wait()
         try:
-            won.append(take(location, clock, holder).fencing_token)
+            won.append(take_lease(location, clock, holder).fencing_token)
         except StoreInUseError as error:
             rejected.append(error.holder)
 
@@ -141,7 +141,7 @@ def test_one_racing_process_acquires_the_lease_and_its_death_releases_it(
 
 
 @contextmanager
-def holding(url: str) -> Iterator[subprocess.Popen[str]]:
+def lease_holder_process(url: str) -> Iterator[subprocess.Popen[str]]:
     """A process that holds the lease of a store."""
     command = [sys.executable, "-m", "tests.ps.store.lease_claimant", url, "job a"]
     with subprocess.Popen(
@@ -165,26 +165,26 @@ def years_later() -> ManualClock:
 
 def test_suspended_process_keeps_its_lease_until_it_dies(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), years_later()
-    with holding(location.url) as process:
+    with lease_holder_process(location.url) as process:
         os.kill(process.pid, signal.SIGSTOP)
         with pytest.raises(StoreInUseError, match="job a"):
-            take(location, clock)
-        assert lease_in_force(location, clock.now_us()) is not None
+            take_lease(location, clock)
+        assert active_lease(location, clock.now_us()) is not None
         process.kill()
         process.wait()
-        assert lease_in_force(location, clock.now_us()) is None
-        assert take(location, clock).fencing_token == 2
+        assert active_lease(location, clock.now_us()) is None
+        assert take_lease(location, clock).fencing_token == 2
 
 
 def test_suspended_process_in_another_container_keeps_its_lease(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), years_later()
-    with holding(location.url) as process:
+    with lease_holder_process(location.url) as process:
         os.kill(process.pid, signal.SIGSTOP)
         record = read_leases(location)[0]
         unseen = dataclasses.replace(record.holder, namespace="another")
         location.write(lease_name(1), [encode_lease(dataclasses.replace(record, holder=unseen))])
         with pytest.raises(StoreInUseError, match="job a"):
-            take(location, clock)
+            take_lease(location, clock)
         process.kill()
         process.wait()
-        assert take(location, clock).fencing_token == 2
+        assert take_lease(location, clock).fencing_token == 2

@@ -9,13 +9,13 @@ import pytest
 from pydantic import TypeAdapter, ValidationError
 
 from tests.ps.store.blocks_by_hand import table_delta
-from tests.ps.store.leases import LEASE_S, elsewhere, take
+from tests.ps.store.leases import LEASE_S, remote_holder, take_lease
 from tests.ps.store.manifests import DESCRIPTION, chain, make_manifest
 from trilith.base.clock import ManualClock
 from trilith.base.errors import CorruptFileError, SpecError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.store import base_format, manifest, size_limit
-from trilith.ps.store.age import CheckpointAges, ages_by_stamps
+from trilith.ps.store.age import CheckpointAges, ages_from_times
 from trilith.ps.store.base_format import BaseFileSection, BaseTable, section_ends
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
 from trilith.ps.store.compaction import runs_to_merge
@@ -25,8 +25,8 @@ from trilith.ps.store.lease import current_holder
 from trilith.ps.store.lease_record import (
     LeaseHolder,
     LeaseRecord,
+    active_lease,
     encode_lease,
-    lease_in_force,
     read_leases,
 )
 from trilith.ps.store.manifest import ShardChain, decode_manifest, encode_manifest
@@ -37,19 +37,19 @@ from trilith.ps.store.names import (
     is_snapshot_name,
     lease_name,
     manifest_name,
-    merged_at,
+    merged_cursor,
 )
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ThrottledProgress
-from trilith.ps.store.retention import PrunePlan, plan
-from trilith.ps.store.rows import BucketRange, bucket_ranges, buckets_of, in_buckets
+from trilith.ps.store.retention import PrunePlan, plan_pruning
+from trilith.ps.store.rows import BucketRange, bucket_ranges, row_buckets, rows_in_buckets
 from trilith.ps.store.serving_record import ModelSource
 from trilith.ps.store.settings import CompactSection, InitFromSection, KeepSection, StoreSection
 
 SECOND_US = 1_000_000
 
 
-def stamped(*seconds):
+def manifests_at(*seconds):
     """Return checkpoints with these timestamps, newest first, each with one base snapshot."""
     epochs = range(len(seconds), 0, -1)
     return [
@@ -58,35 +58,35 @@ def stamped(*seconds):
     ]
 
 
-def planned(manifests, keep, now_s, size=10, **options):
+def pruning_plan(manifests, keep, now_s, size=10, **options):
     by_cursor = {saved.at: saved for saved in manifests}
     inventory = Inventory({}, {(0, at): size for at in by_cursor}, by_cursor, by_cursor)
-    return plan(inventory, keep, now_us=round(now_s * SECOND_US), **options)
+    return plan_pruning(inventory, keep, now_us=round(now_s * SECOND_US), **options)
 
 
 def kept_ages(ages_s, keep, **options):
-    manifests = stamped(*(10_000 - age_s for age_s in ages_s))
-    gone = planned(manifests, keep, 10_000, **options).checkpoints
+    manifests = manifests_at(*(10_000 - age_s for age_s in ages_s))
+    gone = pruning_plan(manifests, keep, 10_000, **options).checkpoints
     return [age_s for age_s, saved in zip(ages_s, manifests, strict=True) if saved.at not in gone]
 
 
 def test_one_minute_of_clock_skew_is_tolerated():
-    assert [*ages_by_stamps(stamped(160, 130), 100 * SECOND_US).values()] == [-60, -30]
-    assert ages_by_stamps(stamped(160.000001), 100 * SECOND_US) is None
-    assert ages_by_stamps(stamped(10, 70), 100 * SECOND_US) is not None
-    assert ages_by_stamps(stamped(10, 70, 70.000001), 100 * SECOND_US) is None
+    assert [*ages_from_times(manifests_at(160, 130), 100 * SECOND_US).values()] == [-60, -30]
+    assert ages_from_times(manifests_at(160.000001), 100 * SECOND_US) is None
+    assert ages_from_times(manifests_at(10, 70), 100 * SECOND_US) is not None
+    assert ages_from_times(manifests_at(10, 70, 70.000001), 100 * SECOND_US) is None
 
 
 def test_only_gaps_up_to_the_age_limit_add_to_an_age():
     clock = ManualClock(50 * SECOND_US)
     ages = CheckpointAges(clock)
-    own, *earlier = manifests = stamped(900, 100, 99.5, 89.5, 79, 85, 84)
+    own, *earlier = manifests = manifests_at(900, 100, 99.5, 89.5, 79, 85, 84)
     clock.advance_s(3.0)
     ages.record(own)
     clock.advance_s(2.0)
     assert [*ages.ages(manifests, 10.0).values()] == [2, 5, 5.5, 15.5, 15.5, 15.5, 16.5]
     assert ages.ages(earlier, 10.0)[earlier[0].at] == 5
-    ages.forget(earlier)  # a listing from before the newest checkpoint
+    ages.drop_missing(earlier)  # a listing from before the newest checkpoint
     assert len(ages) == 1
 
 
@@ -102,12 +102,12 @@ def test_retention_scan_continues_past_snapshots_and_expired_checkpoints():
 
 def test_only_retained_checkpoints_are_flagged_for_uncertain_age():
     manifests, keep = (
-        stamped(2_000, 1_100.5, 1_100, 1_090, 1_089, 500, 400),
+        manifests_at(2_000, 1_100.5, 1_100, 1_090, 1_089, 500, 400),
         KeepSection(6, age_s=10.0),
     )
-    assert planned(manifests, keep, 1_100).doubtful == 3
-    assert planned(manifests, keep, 1_100, pinned=[manifests[5].at]).doubtful == 2
-    assert planned(manifests, KeepSection(6), 1_100).doubtful == 0
+    assert pruning_plan(manifests, keep, 1_100).doubtful == 3
+    assert pruning_plan(manifests, keep, 1_100, pinned=[manifests[5].at]).doubtful == 2
+    assert pruning_plan(manifests, KeepSection(6), 1_100).doubtful == 0
 
 
 def test_history_gaps_double_up_to_a_quarter_of_the_history():
@@ -127,18 +127,23 @@ def test_the_first_128_mib_and_two_of_six_copies_are_kept(size, kept):
     [(9, [0, 10, 12, 100, 1_000]), (8, [0, 10, 100, 1_000]), (7, [0, 10, 1_000]), (6, [0, 1_000])],
 )
 def test_thinning_drops_the_checkpoint_with_the_closest_neighbors_first(copies, kept):
-    manifests = stamped(*(10_000 - age_s for age_s in (0, 10, 11, 12, 100, 1_000)))
+    manifests = manifests_at(*(10_000 - age_s for age_s in (0, 10, 11, 12, 100, 1_000)))
     by_cursor = {saved.at: saved for saved in manifests}
     inventory = Inventory({}, {(0, at): 1 << 30 for at in by_cursor}, by_cursor)
-    found = size_limit.within_copies(inventory, {*by_cursor}, (), copies, lambda _: {*by_cursor})
+    found = size_limit.fit_to_size_limit(
+        inventory, {*by_cursor}, (), copies, lambda _: {*by_cursor}
+    )
     ages_s = sorted(10_000 - by_cursor[at].created_us // SECOND_US for at in found)
     assert ages_s == kept
 
 
 def test_the_eight_newest_lease_records_are_kept():
-    (newest,) = stamped(0)
+    (newest,) = manifests_at(0)
     inventory = Inventory(manifests={newest.at: newest}, fencing_tokens=tuple(range(1, 11)))
-    assert plan(inventory, KeepSection(), now_us=0).leftovers == (lease_name(1), lease_name(2))
+    assert plan_pruning(inventory, KeepSection(), now_us=0).leftovers == (
+        lease_name(1),
+        lease_name(2),
+    )
 
 
 @pytest.mark.parametrize(
@@ -155,7 +160,9 @@ def test_the_eight_newest_lease_records_are_kept():
 def test_merge_run_fits_in_memory_and_grows_a_merged_block_by_half(blocks, most_bytes, runs):
     """Negative sizes are those of merged blocks."""
     cursors = [Cursor(epoch, 1) for epoch in range(len(blocks))]
-    cursors = [merged_at(at) if size < 0 else at for at, size in zip(cursors, blocks, strict=True)]
+    cursors = [
+        merged_cursor(at) if size < 0 else at for at, size in zip(cursors, blocks, strict=True)
+    ]
     found = runs_to_merge(ShardChain(0, None, tuple(cursors)), [*map(abs, blocks)], most_bytes)
     assert [len(run) for run in found] == runs
     assert [at for run in found for at in run] == cursors
@@ -197,7 +204,7 @@ def test_shard_count_is_1_to_1024_and_bucket_ranges_do_not_overlap():
         with pytest.raises(SpecError, match="use 1 to 1,024 shards"):
             bucket_ranges(shards)
     others = (0, 5), (0, 6), (6, 7), (8, 20), (9, 20)
-    assert [BucketRange(5, 9).touches(BucketRange(*other)) for other in others] == [0, 1, 1, 1, 0]
+    assert [BucketRange(5, 9).overlaps(BucketRange(*other)) for other in others] == [0, 1, 1, 1, 0]
 
 
 def decoded(made):
@@ -258,9 +265,9 @@ def test_progress_is_reported_every_two_seconds():
 
 
 def test_lease_is_renewed_after_a_fifteenth_of_its_ttl_and_expires_on_time(tmp_path, clock):
-    store, holder = open_location(str(tmp_path)), elsewhere()
+    store, holder = open_location(str(tmp_path)), remote_holder()
     assert current_holder(store, clock.now_us()) is None
-    with take(store, clock, holder) as lease:
+    with take_lease(store, clock, holder) as lease:
         taken_us = clock.now_us()
         for step_us, renewed_us in ((1_999_999, 0), (1, 2_000_000), (1, 2_000_000)):
             clock.time_us += step_us
@@ -268,8 +275,8 @@ def test_lease_is_renewed_after_a_fifteenth_of_its_ttl_and_expires_on_time(tmp_p
             assert read_leases(store)[0].renewed_us == taken_us + renewed_us
         end_us = taken_us + 2_000_000 + int(LEASE_S * SECOND_US)
         assert (current_holder(store, end_us - 1), current_holder(store, end_us)) == (holder, None)
-        assert lease_in_force(store, end_us - 1).holder == holder
-        assert lease_in_force(store, end_us) is None
+        assert active_lease(store, end_us - 1).holder == holder
+        assert active_lease(store, end_us) is None
     assert current_holder(store, clock.now_us()) is None
 
 
@@ -289,14 +296,14 @@ def test_lease_is_renewed_after_a_fifteenth_of_its_ttl_and_expires_on_time(tmp_p
 def test_file_lock_is_trusted_only_if_the_lease_holder_acquired_it(
     where, locked, lock, in_time, expired
 ):
-    holder = LeaseHolder.of_this_process("job")
+    holder = LeaseHolder.for_this_process("job")
     changes = {
         "here": {},
         "dead": {"started": holder.started + 1},
         "container": {"namespace": "other"},
     }
     record = LeaseRecord(1, replace(holder, **changes[where]), 0, 0, 10, locked)
-    assert (record.is_in_force(9, lock=lock), record.is_in_force(10, lock=lock)) == (
+    assert (record.is_valid(9, lock=lock), record.is_valid(10, lock=lock)) == (
         in_time,
         expired,
     )
@@ -314,21 +321,21 @@ def test_lease_acquisition_is_attempted_16_times(tmp_path, clock, monkeypatch, l
         ),
     )
     if lost == 15:
-        take(store, clock).release()
+        take_lease(store, clock).release()
     else:
         with pytest.raises(StoreUnavailableError, match="16 other processes in a row"):
-            take(store, clock)
+            take_lease(store, clock)
 
 
 def test_each_bucket_is_read_from_exactly_one_shard(tmp_path):
     reader = CheckpointReader(open_location(str(tmp_path)), make_manifest(1))
     assert [reader.shard_of(bucket) for bucket in (0, 511, 512, 1_023)] == [0, 0, 1, 1]
     rows = table_delta(np.random.default_rng(0), (1, 0), range(5_000), range(5_000))
-    buckets = buckets_of(rows.fids)
+    buckets = row_buckets(rows.fids)
     for first, end in ((0, 1_023), (1, 1_024), (511, 512)):
         inside, found = (
             rows.fids[(buckets >= first) & (buckets < end)],
-            in_buckets(rows, first, end),
+            rows_in_buckets(rows, first, end),
         )
         assert found.fids.tolist() == found.removed.tolist() == inside.tolist()
 
@@ -375,7 +382,7 @@ def test_only_unreferenced_files_that_cannot_be_committed_are_deleted():
     )
     files = {(0, at): 10 for at in (*needed, *doomed)}
     inventory = Inventory(files, files | {(0, Cursor(4, 2)): 10}, {newest.at: newest})
-    found = plan(
+    found = plan_pruning(
         inventory, KeepSection(), now_us=0, unfinished=["blocks/a.tmp-1-1", "claims/b.tmp-1-1"]
     )
     assert found == PrunePlan(
@@ -386,7 +393,7 @@ def test_only_unreferenced_files_that_cannot_be_committed_are_deleted():
         0,
         0,
     )
-    assert plan(Inventory(), KeepSection(), now_us=0) == PrunePlan((), (), (), 0, 0, 0)
+    assert plan_pruning(Inventory(), KeepSection(), now_us=0) == PrunePlan((), (), (), 0, 0, 0)
 
 
 def test_missing_files_take_no_space_and_shared_files_count_once():
@@ -394,7 +401,7 @@ def test_missing_files_take_no_space_and_shared_files_count_once():
     files = ReachableFiles(inventory)
     for base, blocks, added in ((1, [2, 3], 103), (1, [2], 0), (1, [2, 3, 4], 50), (3, [4], 0)):
         made, before = make_manifest(9, [chain(0, base, blocks)]), files.bytes
-        assert files.added(made) == added
+        assert files.added_bytes(made) == added
         files.add(made.shards)
         assert files.bytes == before + added
 
@@ -407,14 +414,17 @@ def test_thinning_drops_a_checkpoint_within_a_quarter_age_of_a_cheaper_one(newer
         )
         for epoch, second in ((3, 100), (2, newer_s), (1, 0))
     ]
-    assert [kept.at.epoch for kept in size_limit._cheapest(order)] == (
+    assert [kept.at.epoch for kept in size_limit._drop_costlier_neighbors(order)] == (
         [3, 2, 1] if is_kept else [3, 1]
     )
 
 
 def test_holder_is_local_only_if_its_boot_id_is_known_and_matches():
-    own = LeaseHolder.of_this_process("job")
-    assert (own.is_replaced, LeaseHolder.of_this_process("job", is_replaced=True).is_replaced) == (
+    own = LeaseHolder.for_this_process("job")
+    assert (
+        own.is_replaced_on_failure,
+        LeaseHolder.for_this_process("job", is_replaced=True).is_replaced_on_failure,
+    ) == (
         False,
         True,
     )
@@ -432,7 +442,7 @@ def test_holder_is_local_only_if_its_boot_id_is_known_and_matches():
 
 def test_checking_for_a_holder_leaves_the_lock_free(tmp_path, clock):
     store = open_location(str(tmp_path))
-    store.write(lease_name(1), [encode_lease(LeaseRecord(1, elsewhere(), 0, 0, 1))])
+    store.write(lease_name(1), [encode_lease(LeaseRecord(1, remote_holder(), 0, 0, 1))])
     assert current_holder(store, clock.now_us()) is None
-    with take(store, clock):
+    with take_lease(store, clock):
         assert [record.locked for record in read_leases(store)] == [False, True]

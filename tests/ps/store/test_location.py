@@ -141,7 +141,7 @@ class OwnError(Exception):
     pass
 
 
-def breaking_off(parts: list[bytes], error: BaseException) -> Iterator[bytes]:
+def parts_then_error(parts: list[bytes], error: BaseException) -> Iterator[bytes]:
     yield from parts
     raise error
 
@@ -153,7 +153,7 @@ def test_failed_write_leaves_the_file_unchanged(
     location.write("a/old", [b"old"])
     for name in ("a/old", "a/new"):
         with pytest.raises(error):
-            location.write(name, breaking_off([b"half"], error("the caller's own")))
+            location.write(name, parts_then_error([b"half"], error("the caller's own")))
     assert names(location) == ["a/old"]
     assert location.read("a/old") == b"old"
     assert location.list_unfinished() == []
@@ -211,7 +211,7 @@ def test_a_file_larger_than_one_part_is_sent_in_parts(
     location.write("large", [piece] * 5)
     assert location.read("large") == piece * 5
     with pytest.raises(OwnError):
-        location.write("half", breaking_off([piece] * 4, OwnError()))
+        location.write("half", parts_then_error([piece] * 4, OwnError()))
     assert names(location) == ["large"]
 
 

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.system
 ROOT = Path(__file__).parents[3]
 
 
-def everything(root: Path) -> dict[str, bytes]:
+def read_all_files(root: Path) -> dict[str, bytes]:
     return {p.relative_to(root).as_posix(): p.read_bytes() for p in root.rglob("*") if p.is_file()}
 
 
@@ -45,7 +45,7 @@ def test_disk_failure_preserves_existing_content(
 ) -> None:
     store = open_location(str(tmp_path))
     store.write("a/old", [b"old"])
-    before = everything(tmp_path)
+    before = read_all_files(tmp_path)
     real = getattr(os, call)
     written = 0
 
@@ -64,7 +64,7 @@ def test_disk_failure_preserves_existing_content(
     monkeypatch.undo()
     assert str(failed.value).startswith(f"{tmp_path}/a/old could not be written: ")
     assert advice in str(failed.value)
-    assert everything(tmp_path) == before
+    assert read_all_files(tmp_path) == before
     store.write("a/old", [b"new"])
     assert store.read("a/old") == b"new"
 
@@ -117,7 +117,9 @@ except StoreUnavailableError as error:
     done = run(code, str(tmp_path))
     assert done.returncode == 0, done.stderr
     assert "large could not be written: File too large" in done.stdout
-    assert {name: len(data) for name, data in everything(tmp_path).items()} == {"small": 100_000}
+    assert {name: len(data) for name, data in read_all_files(tmp_path).items()} == {
+        "small": 100_000
+    }
 
 
 def test_writer_killed_mid_write_leaves_the_file_unchanged(tmp_path: Path) -> None:
@@ -152,7 +154,7 @@ class FaultyFileSystem(MemoryFileSystem):  # type: ignore[misc]
     def set_fault(cls, call: str, error: Exception | None = None) -> None:
         cls.fails_in, cls.error = call, error
 
-    def _pass(self, call: str) -> None:
+    def _maybe_fail(self, call: str) -> None:
         if call == self.fails_in:
             if self.error is not None:
                 raise self.error
@@ -161,23 +163,23 @@ class FaultyFileSystem(MemoryFileSystem):  # type: ignore[misc]
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
         if self.fails_in == "pipe_file":
             super().pipe_file(path, value[: len(value) // 2])
-        self._pass("pipe_file")
+        self._maybe_fail("pipe_file")
         super().pipe_file(path, value, mode=mode, **kwargs)
 
     def mv(self, path1: str, path2: str, **kwargs: Any) -> None:
-        self._pass("mv")
+        self._maybe_fail("mv")
         super().mv(path1, path2, **kwargs)
 
     def find(self, path: str, **kwargs: Any) -> Any:
-        self._pass("find")
+        self._maybe_fail("find")
         return super().find(path, **kwargs)
 
     def cat_file(self, path: str, **kwargs: Any) -> Any:
-        self._pass("cat_file")
+        self._maybe_fail("cat_file")
         return super().cat_file(path, **kwargs)
 
     def rm_file(self, path: str) -> None:
-        self._pass("rm_file")
+        self._maybe_fail("rm_file")
         self._rm(path)
 
 
@@ -187,7 +189,7 @@ class FaultyObjectStore(FaultyFileSystem):
     protocol = ("faulty-s3", "s3")
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
-        self._pass("pipe_file")
+        self._maybe_fail("pipe_file")
         MemoryFileSystem.pipe_file(self, path, value, mode=mode, **kwargs)
 
 
@@ -356,8 +358,8 @@ def test_missing_bucket_is_reported_by_name(s3_bucket: str) -> None:
         store.read("a")
     assert store.list() == []
     assert (
-        store.why_empty()
+        store.empty_reason()
         == "bucket no-such-bucket does not exist or is not visible with these credentials"
     )
     empty = open_location(f"{s3_bucket}/nothing-there")
-    assert "has no files at this path that these credentials can list" in empty.why_empty()
+    assert "has no files at this path that these credentials can list" in empty.empty_reason()

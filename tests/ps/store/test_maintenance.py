@@ -19,18 +19,18 @@ from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.store import compaction
 from trilith.ps.store import maintenance as maintenance_module
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.description import describe
-from trilith.ps.store.inventory import names_of
+from trilith.ps.store.description import describe_model
+from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy, StoreUsage
 from trilith.ps.store.manifest import ShardChain
-from trilith.ps.store.names import BASES, block_name, manifest_name, merged_at
+from trilith.ps.store.names import BASES, block_name, manifest_name, merged_cursor
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.settings import CompactSection, KeepSection
-from trilith.ps.store.tasks import run_in_place
-from trilith.ps.store.verify import verify
+from trilith.ps.store.tasks import run_tasks_serially
+from trilith.ps.store.verify import verify_store
 from trilith.ps.store.writer import StoreWriter
 
 if TYPE_CHECKING:
@@ -53,13 +53,13 @@ class Saved:
     def __init__(self, url: str, policy: MaintenancePolicy = KEEP_ALL) -> None:
         self.location = open_location(url)
         self.lease = acquire_lease(
-            self.location, LeaseHolder.of_this_process("test"), clock=SystemClock(), lease_s=60.0
+            self.location, LeaseHolder.for_this_process("test"), clock=SystemClock(), lease_s=60.0
         )
         self.shard = Shard(ShardSpec("m", SPEC.tables, SPEC.dense, 0, 9))
         self.shard.promote(self.lease.fencing_token)
         self.clock = ManualClock(1)
         chains = [ShardChain(0, None, ())]
-        described = describe([self.shard.spec])
+        described = describe_model([self.shard.spec])
         self.writer = StoreWriter(
             self.location, self.lease, "m", described, chains, clock=self.clock
         )
@@ -134,7 +134,7 @@ def test_abandoned_compaction_leaves_no_files_and_is_retried(tmp_path, monkeypat
     try:
         saved.save(3)
         assert began.wait(DEADLINE_S)
-        with saved.maintenance.abandoning():
+        with saved.maintenance.compaction_canceled():
             resumed.set()
             with saved.maintenance.paused():
                 assert not [path for path in (tmp_path / BASES).rglob("*") if path.is_file()]
@@ -152,7 +152,7 @@ def test_fenced_writer_deletes_nothing(tmp_path: Path) -> None:
     saved.save(3)
     successor = acquire_lease(
         saved.location,
-        LeaseHolder.of_this_process("another"),
+        LeaseHolder.for_this_process("another"),
         clock=SystemClock(),
         lease_s=60.0,
         takeover=True,
@@ -166,7 +166,7 @@ def test_fenced_writer_deletes_nothing(tmp_path: Path) -> None:
     successor.release()
 
 
-def failing(policy: MaintenancePolicy, first_s: float) -> MaintenancePolicy:
+def retrying_policy(policy: MaintenancePolicy, first_s: float) -> MaintenancePolicy:
     """Compaction after every commit."""
     return replace(policy, compact_after=CompactSection(blocks=1), retry_first_s=first_s)
 
@@ -181,8 +181,8 @@ def test_failed_compaction_is_not_retried_at_every_commit(
         raise ZeroDivisionError("a defect")
 
     monkeypatch.setattr(maintenance_module, "compact", fail)
-    others = _compacting()
-    saved = Saved(str(tmp_path), failing(KEEP_ALL, first_s=1e6))
+    others = _compaction_threads()
+    saved = Saved(str(tmp_path), retrying_policy(KEEP_ALL, first_s=1e6))
     saved.save(1)
     until(lambda: saved.maintenance.error is not None)
     saved.save(10)
@@ -190,7 +190,7 @@ def test_failed_compaction_is_not_retried_at_every_commit(
     assert saved.maintenance.error == "compaction failed: ZeroDivisionError: a defect"
     assert len([record for record in caplog.records if record.exc_info]) == 1
     saved.maintenance.close(DEADLINE_S)  # which the wait does not hold up
-    assert not _compacting() - others
+    assert not _compaction_threads() - others
 
 
 def test_each_failure_kind_is_reported_once_and_pruning_continues(
@@ -213,7 +213,7 @@ def test_each_failure_kind_is_reported_once_and_pruning_continues(
 
     monkeypatch.setattr(maintenance_module, "compact", sometimes)
     policy = replace(KEEP_ALL, keep=KeepSection(checkpoints=2), prune_checkpoints=5)
-    saved = Saved(str(tmp_path), failing(policy, first_s=1e-4))
+    saved = Saved(str(tmp_path), retrying_policy(policy, first_s=1e-4))
     saved.save(1)
     until(lambda: not errors and saved.maintenance.error is None)
     reported = [record.getMessage() for record in caplog.records if "failed" in record.getMessage()]
@@ -232,7 +232,7 @@ def test_only_large_compactions_are_delegated_to_the_fleet(saved: Saved) -> None
 
     def run(location: Location, tasks: Any, _: object = None) -> list[Any]:
         handed.extend(map(str, tasks))
-        return run_in_place(location, tasks)
+        return run_tasks_serially(location, tasks)
 
     for in_place_bytes, wanted in ((1 << 30, []), (1_000, ["compacting shard 0"])):
         saved.save(3)
@@ -240,7 +240,7 @@ def test_only_large_compactions_are_delegated_to_the_fleet(saved: Saved) -> None
         restarted = Maintenance(
             saved.location, saved.writer, policy, clock=saved.clock, run_tasks=run
         )
-        restarted.stored.count(saved.location)
+        restarted.stored.recount(saved.location)
         restarted.compact_now()
         assert handed == wanted
         assert saved.writer.chains[0].blocks == ()
@@ -251,7 +251,7 @@ def test_retry_delay_doubles_up_to_a_minute(saved: Saved) -> None:
     delays = []
     for failures in range(1, 10):
         maintenance._failures_in_a_row = failures
-        delays.append(maintenance._delay_s())
+        delays.append(maintenance._retry_delay_s())
     assert delays == [1, 2, 4, 8, 16, 32, 60, 60, 60]
 
 
@@ -260,22 +260,22 @@ def test_store_usage_is_known_at_startup_and_after_pruning(tmp_path: Path) -> No
     saved = Saved(str(tmp_path), policy)
     saved.save(6)
     written = saved.maintenance.stored.bytes
-    assert saved.maintenance.stored.checkpoints == 6
+    assert saved.maintenance.stored.checkpoint_count == 6
     # A later run, and one that has pruned.
     location = saved.location
     chains = [ShardChain(0, None, ())]
-    described = describe([saved.shard.spec])
+    described = describe_model([saved.shard.spec])
     writer = StoreWriter(location, saved.lease, "m", described, chains, clock=saved.clock)
     later = Maintenance(location, writer, KEEP_ALL, clock=saved.clock)
     later.start()
-    until(lambda: later.stored.checkpoints == 6)
+    until(lambda: later.stored.checkpoint_count == 6)
     assert later.stored.bytes == bytes_in(location) >= written > 0
     later.close(DEADLINE_S)
     saved.maintenance.prune_now(dry_run=False)
     stored = saved.maintenance.stored
-    assert (stored.checkpoints, stored.bytes) == (2, bytes_in(location))
+    assert (stored.checkpoint_count, stored.bytes) == (2, bytes_in(location))
     saved.save(1)
-    assert stored.checkpoints == 3
+    assert stored.checkpoint_count == 3
     saved.maintenance.close(DEADLINE_S)
 
 
@@ -294,23 +294,23 @@ def test_a_checkpoint_made_while_files_are_counted_counts_once(
         return files
 
     monkeypatch.setattr(location, "list", listing)
-    usage.count(location)
-    assert (usage.checkpoints, usage.bytes) == (1, max(listed, 1) * 100)
+    usage.recount(location)
+    assert (usage.checkpoint_count, usage.bytes) == (1, max(listed, 1) * 100)
 
 
 def test_blocks_that_were_counted_before_their_checkpoint_count_once(location: Location) -> None:
     usage, at = StoreUsage(), Cursor(2, 1)
     location.write(block_name(0, at), [bytes(100)])
-    usage.count(location)
+    usage.recount(location)
     usage.add(at, 100)
-    assert (usage.checkpoints, usage.bytes) == (1, 100)
+    assert (usage.checkpoint_count, usage.bytes) == (1, 100)
 
 
 def bytes_in(location: Location) -> int:
     return sum(info.size for info in location.list())
 
 
-def _compacting() -> set[threading.Thread]:
+def _compaction_threads() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name == "compact"}
 
 
@@ -331,17 +331,18 @@ def test_small_changes_are_merged_without_rewriting_the_model(saved: Saved) -> N
         newest = catalog.newest_intact()
         assert len(newest.shards[0].blocks) <= 10
         restarted = Maintenance(location, saved.writer, policy, clock=saved.clock)
-        restarted._count()
+        restarted._refresh_usage()
         restarted.record(newest)
-        restarted._keep_up()
+        restarted._run_due_operations()
         assert (restarted.error, bases(location)) == (None, [base])
         for block in feed.read(0, 1, follower.cursor) if step % 13 == 0 else ():
             follower.apply(block)
     assert all(
-        checkpoint.whole and not checkpoint.faults for checkpoint in verify(location).checkpoints
+        checkpoint.whole and not checkpoint.faults
+        for checkpoint in verify_store(location).checkpoints
     )
-    *_, merged = (name for name in names_of(newest) if name.endswith(".merged"))
-    for manifest in (newest, catalog.chain_without(newest, [merged])):
+    *_, merged = (name for name in manifest_file_names(newest) if name.endswith(".merged"))
+    for manifest in (newest, catalog.manifest_without(newest, [merged])):
         [restored] = restore_shards(location, manifest, [saved.shard.spec])
         assert restored.digest() == follower.digest() == saved.shard.digest()
 
@@ -357,7 +358,8 @@ def test_merging_rewrites_each_byte_a_few_times() -> None:
             )
             written += sum(sizes[at] for run in runs if len(run) > 1 for at in run)
             sizes = {
-                merged_at(run[-1]) if run[1:] else run[0]: sum(map(sizes.get, run)) for run in runs
+                merged_cursor(run[-1]) if run[1:] else run[0]: sum(map(sizes.get, run))
+                for run in runs
             }
             assert len(sizes) <= 30
             assert max(sizes.values()) <= 10_000

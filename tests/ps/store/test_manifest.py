@@ -15,14 +15,14 @@ from hypothesis import strategies as st
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.base.errors import CorruptFileError, ForeignFileError, StoreError
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.envelope import MAGIC, VERSION, FileKind, open_record, seal_record
-from trilith.ps.store.manifest import decode_manifest, encode_manifest, manifest_fields
+from trilith.ps.store.envelope import MAGIC, VERSION, FileKind, decode_record, encode_record
+from trilith.ps.store.manifest import decode_manifest, encode_manifest, manifest_to_fields
 from trilith.ps.store.names import manifest_name
 
 NAME = manifest_name(Cursor(6, 1))
 
 
-def forged(payload: bytes, version: int = VERSION, kind: int = FileKind.MANIFEST) -> bytes:
+def forge_record(payload: bytes, version: int = VERSION, kind: int = FileKind.MANIFEST) -> bytes:
     """A record of any contents, with a checksum that is right."""
     content = struct.pack("<4sHHI", MAGIC, version, kind, len(payload)) + payload
     return content + xxhash.xxh3_128_digest(content)
@@ -70,9 +70,9 @@ def test_every_truncation_and_every_extension_is_detected() -> None:
 
 
 def test_truncated_record_is_reported_as_truncated() -> None:
-    data = seal_record(FileKind.LEASE, ["a" * 50])
+    data = encode_record(FileKind.LEASE, ["a" * 50])
     with pytest.raises(CorruptFileError, match=f"is truncated: it has 40 of {len(data)} bytes"):
-        open_record(FileKind.LEASE, data[:40], "c")
+        decode_record(FileKind.LEASE, data[:40], "c")
 
 
 def test_a_misnamed_manifest_is_detected() -> None:
@@ -83,12 +83,12 @@ def test_a_misnamed_manifest_is_detected() -> None:
 
 def test_a_record_of_another_kind_is_detected() -> None:
     with pytest.raises(CorruptFileError, match="kind"):
-        decode_manifest(seal_record(FileKind.LEASE, manifest_fields(make_manifest(6))), NAME)
+        decode_manifest(encode_record(FileKind.LEASE, manifest_to_fields(make_manifest(6))), NAME)
 
 
 def test_version_1_manifests_have_no_features() -> None:
     whole = make_manifest(6)
-    fields: Any = manifest_fields(whole)
+    fields: Any = manifest_to_fields(whole)
     seed, tables, dense, _ = fields[3]
     fields[3] = [seed, tables, [variable[:4] for variable in dense]]
     unnamed = {
@@ -96,12 +96,12 @@ def test_version_1_manifests_have_no_features() -> None:
         for name, variable in whole.description.dense.items()
     }
     described = dataclasses.replace(whole.description, dense=unnamed, features=None)
-    found = decode_manifest(forged(msgpack.packb(fields), version=1), NAME)
+    found = decode_manifest(forge_record(msgpack.packb(fields), version=1), NAME)
     assert found == dataclasses.replace(whole, description=described)
 
 
 def test_unsupported_version_is_reported_only_if_the_file_is_intact() -> None:
-    data = forged(b"whatever it holds then", version=3)
+    data = forge_record(b"whatever it holds then", version=3)
     with pytest.raises(ForeignFileError, match="version 3"):
         decode_manifest(data, NAME)
     with pytest.raises(CorruptFileError):
@@ -112,7 +112,7 @@ def test_unsupported_version_is_reported_only_if_the_file_is_intact() -> None:
 @settings(max_examples=300)
 def test_random_bytes_raise_a_typed_error(noise: bytes, whole: bool) -> None:
     with pytest.raises(StoreError):
-        decode_manifest(forged(noise) if whole else noise, NAME)
+        decode_manifest(forge_record(noise) if whole else noise, NAME)
 
 
 json_like = st.recursive(
@@ -132,10 +132,10 @@ json_like = st.recursive(
 def test_forged_fields_with_a_valid_checksum_decode_or_raise_a_typed_error(
     at: int, found: Any
 ) -> None:
-    fields: list[Any] = manifest_fields(make_manifest(6))
+    fields: list[Any] = manifest_to_fields(make_manifest(6))
     fields[at] = found
     try:
-        decoded = decode_manifest(forged(msgpack.packb(fields)), NAME)
+        decoded = decode_manifest(forge_record(msgpack.packb(fields)), NAME)
     except CorruptFileError:
         return
     assert decode_manifest(encode_manifest(decoded), NAME) == decoded
@@ -146,7 +146,7 @@ def test_forged_fields_with_a_valid_checksum_decode_or_raise_a_typed_error(
 )
 def test_invalid_payloads_are_reported_as_corrupt(payload: bytes) -> None:
     with pytest.raises(CorruptFileError):
-        decode_manifest(forged(payload), NAME)
+        decode_manifest(forge_record(payload), NAME)
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_invalid_chains_are_reported_as_corrupt(chains: Any) -> None:
 
 
 def test_record_round_trips_as_nested_lists() -> None:
-    assert open_record(FileKind.LEASE, seal_record(FileKind.LEASE, [1, [b"x", None]]), "a") == [
+    assert decode_record(FileKind.LEASE, encode_record(FileKind.LEASE, [1, [b"x", None]]), "a") == [
         1,
         [b"x", None],
     ]

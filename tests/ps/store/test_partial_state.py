@@ -24,12 +24,14 @@ SPEC = ShardSpec("m", (), (DenseSpec("stacking", REGRESSION.shape, REGRESSION),)
 
 def trained(shard, examples):
     at = shard.positions().get("p", 0)
-    samples = np.random.default_rng(at).random((REGRESSION.sample_rows(()), examples), np.float32)
+    samples = np.random.default_rng(at).random(
+        (REGRESSION.sample_row_count(()), examples), np.float32
+    )
     shard.push(Push((Span("p", at, at + examples),), 0, dense={"stacking": samples}))
     return shard
 
 
-def sealed(shard, *sizes):
+def train_and_seal(shard, *sizes):
     return [decode_block(encode_block(trained(shard, size).seal(0))) for size in sizes]
 
 
@@ -41,13 +43,13 @@ def digest_after(*blocks):
 
 
 def test_block_for_six_examples_stays_small():
-    first, second = map(encode_block, sealed(Shard(SPEC), 6, 6))
+    first, second = map(encode_block, train_and_seal(Shard(SPEC), 6, 6))
     assert len(first) > 180_000
     assert len(second) < 2_500
 
 
 def test_any_merge_of_partial_states_restores_the_same_shard():
-    blocks = sealed(shard := Shard(SPEC), 6, 6, 300, 1_700, 6, 100, 6)
+    blocks = train_and_seal(shard := Shard(SPEC), 6, 6, 300, 1_700, 6, 100, 6)
     assert digest_after(*blocks) == shard.digest()
     for begin in range(len(blocks)):
         for end in range(begin + 1, len(blocks) + 1):
@@ -56,26 +58,26 @@ def test_any_merge_of_partial_states_restores_the_same_shard():
 
 
 def test_mid_epoch_snapshot_is_updated_even_if_the_state_reverts():
-    sealed(shard := Shard(SPEC), 6)
-    dense = shard._dense.words("stacking")
+    train_and_seal(shard := Shard(SPEC), 6)
+    dense = shard._dense.storage_view("stacking")
     before = dense.copy()
     base = trained(shard, BUFFERED // 4).export(0)
     dense[:] = before
-    assert digest_after(base, *sealed(shard, 1)) == shard.digest()
+    assert digest_after(base, *train_and_seal(shard, 1)) == shard.digest()
 
 
 def test_a_rollback_publishes_the_whole_state():
-    blocks = sealed(shard := Shard(SPEC), 6, 6)
+    blocks = train_and_seal(shard := Shard(SPEC), 6, 6)
     shard.rewind(trained(Shard(SPEC), 3))
-    assert digest_after(*blocks, shard.seal(0), *sealed(shard, 2)) == shard.digest()
+    assert digest_after(*blocks, shard.seal(0), *train_and_seal(shard, 2)) == shard.digest()
 
 
 def test_readers_of_a_checkpoint_get_whole_states():
-    location, blocks = folder()[1], sealed(shard := Shard(SPEC), 6, 6, 6)
+    location, blocks = folder()[1], train_and_seal(shard := Shard(SPEC), 6, 6, 6)
     for block in blocks:
         write_block(location, block)
     chain = ShardChain(0, None, tuple(block.cursor for block in blocks), {})
-    *_, (last, _) = ChainReader(location, chain).pieces()
+    *_, (last, _) = ChainReader(location, chain).iter_pieces()
     assert np.array_equal(last.dense["stacking"].state, shard.export(0).dense["stacking"].state)
     write_block(location, replace(blocks[0], dense={}))
     with pytest.raises(CorruptFileError, match="no earlier file"):
@@ -83,7 +85,7 @@ def test_readers_of_a_checkpoint_get_whole_states():
 
 
 def test_changes_outside_the_state_bounds_are_rejected():
-    first, second = sealed(Shard(SPEC), 6, 6)
+    first, second = train_and_seal(Shard(SPEC), 6, 6)
     change = second.dense["stacking"]
     second = replace(second, dense={"stacking": replace(change, indexes=change.indexes + 10**6)})
     with pytest.raises(ShapeError, match="does not fit"):

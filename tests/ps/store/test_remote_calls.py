@@ -11,7 +11,7 @@ from trilith.base.errors import FileMissingError, NoStoreError, SpecError, Store
 from trilith.ps.store import filesystem, remote
 from trilith.ps.store.creation import ExclusiveCreation
 from trilith.ps.store.location import FileInfo
-from trilith.ps.store.opening import StoreOnDemand, open_location
+from trilith.ps.store.opening import LazyStore, open_location
 
 
 def rejection(status, code=None):
@@ -30,7 +30,9 @@ def deadlines_s(monkeypatch):
     """Make each call in the calling thread, and record its deadline."""
     found = []
     monkeypatch.setattr(
-        filesystem, "_within", lambda deadline_s, _, call: found.append(deadline_s) or call()
+        filesystem,
+        "_run_with_timeout",
+        lambda deadline_s, _, call: found.append(deadline_s) or call(),
     )
     return found
 
@@ -160,12 +162,12 @@ def test_a_full_listing_has_only_the_files_of_the_store(s3):
 def test_why_empty_explains_an_empty_store(s3, tmp_path, exists, why):
     store, client = s3
     client.exists.side_effect = [exists]
-    assert why in store.why_empty()
+    assert why in store.empty_reason()
     for client.protocol, other in (
         ("sftp", "contains no files"),
         ("memory", "in-memory store is empty"),
     ):
-        assert other in open_location("other://host/store").why_empty()
+        assert other in open_location("other://host/store").empty_reason()
     assert not store.is_within(open_location(str(tmp_path)))
 
 
@@ -198,7 +200,7 @@ def test_an_upload_that_fails_is_discarded_once_and_never_completed(
     )
 
 
-def creating(s3, responses, write_s=0.0):
+def create_with_responses(s3, responses, write_s=0.0):
     """Create a file whose writes get these responses. Return the result, the waits, and the conditions sent."""
     (store, client), clock, waits_s, responses = s3, ManualClock(7_000_000), [], iter(responses)
 
@@ -234,20 +236,20 @@ def creating(s3, responses, write_s=0.0):
 def test_creation_relies_on_a_condition_only_after_the_server_has_enforced_it(
     s3, responses, waits_s, conditions
 ):
-    assert creating(s3, responses) == (True, waits_s, conditions)
+    assert create_with_responses(s3, responses) == (True, waits_s, conditions)
 
 
 @pytest.mark.parametrize("status", [400, 405, 501])
 def test_a_server_that_rejects_the_condition_gets_a_plain_write(s3, status):
-    assert creating(s3, [status, status, None]) == (True, [3], [True, True, False])
+    assert create_with_responses(s3, [status, status, None]) == (True, [3], [True, True, False])
     assert s3[1].cat_file.call_count == 1
 
 
 def test_without_conditions_a_file_must_be_written_within_three_seconds(s3):
     s3[0]._remote.condition = {}
-    assert creating(s3, [None], 3.0) == (True, [3], [False])
+    assert create_with_responses(s3, [None], 3.0) == (True, [3], [False])
     with pytest.raises(StoreUnavailableError, match=r"took 3\.1 s to write"):
-        creating(s3, [None], 3.1)
+        create_with_responses(s3, [None], 3.1)
 
 
 def test_verified_conditional_writes_need_no_extra_requests(s3):
@@ -264,7 +266,7 @@ def test_verified_conditional_writes_need_no_extra_requests(s3):
 
 
 def test_lazy_store_is_opened_once(tmp_path):
-    store = StoreOnDemand(lambda: open_location(str(tmp_path)), "shard 0")
+    store = LazyStore(lambda: open_location(str(tmp_path)), "shard 0")
     assert store() is store()
     with pytest.raises(NoStoreError, match="shard 0"):
-        StoreOnDemand(None, "shard 0")()
+        LazyStore(None, "shard 0")()

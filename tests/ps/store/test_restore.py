@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from tests.ps.store.blocks_by_hand import write_base
 from tests.ps.store.folder import folder
-from tests.ps.store.models import Job, dense_of, pulled, push, rebased, rows_of, specs
+from tests.ps.store.models import Job, dense_of, pull_all, push, rebased, rows_of, specs
 from trilith.base.errors import CorruptFileError, FileMissingError, SpecError, UnknownTableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.dense.spec import DenseSpec
@@ -24,7 +24,7 @@ from trilith.ps.store.block_file import read_block, write_block
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.names import base_name, block_name
-from trilith.ps.store.reset_filter import filter_for
+from trilith.ps.store.reset_filter import build_reset_filter
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.rows import bucket_ranges
@@ -49,7 +49,7 @@ def compacted(location: Location, manifest: Manifest, memory_bytes: int = PLENTY
 def assert_same_model(left: Sequence[Shard], right: Sequence[Shard]) -> None:
     assert rows_of(left) == rows_of(right)
     assert dense_of(left) == dense_of(right)
-    assert pulled(left) == pulled(right)
+    assert pull_all(left) == pull_all(right)
 
 
 @given(
@@ -300,7 +300,7 @@ def test_resetting_a_slot_drops_only_its_rows(count: int, at_rest: bool, with_ba
             count,
             at,
             memory_bytes=PLENTY,
-            reset_filter=filter_for(manifest, [], reset),
+            reset_filter=build_reset_filter(manifest, [], reset),
         )
         restored = restore_shards(location, rebased(manifest, made), specs(count))
     else:

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 import pytest
 import xxhash
 
-from tests.more import more
+from tests.more import extra_cases
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError, StoreError
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.envelope import VERSION, FileKind, seal_record
+from trilith.ps.store.envelope import VERSION, FileKind, encode_record
 from trilith.ps.store.location import UNFINISHED, Location
-from trilith.ps.store.manifest import Manifest, ShardChain, encode_manifest, manifest_fields
+from trilith.ps.store.manifest import Manifest, ShardChain, encode_manifest, manifest_to_fields
 from trilith.ps.store.names import base_name, block_name, lease_name, manifest_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.retention import PrunePlan, prune
@@ -58,7 +58,7 @@ def history(epochs: int = 12, every: int = 4, shards: int = 2) -> list[Manifest]
     ]
 
 
-def pruned(location: Location, policy: KeepSection, *, dry_run: bool = False) -> PrunePlan:
+def run_prune(location: Location, policy: KeepSection, *, dry_run: bool = False) -> PrunePlan:
     return prune(CheckpointCatalog(location), policy, now_us=START_US + 12_000_000, dry_run=dry_run)
 
 
@@ -100,7 +100,7 @@ def store() -> Location:
 def test_a_checkpoint_beyond_any_limit_is_deleted(
     store: Location, policy: KeepSection, left: Iterable[int]
 ) -> None:
-    plan = pruned(store, policy)
+    plan = run_prune(store, policy)
     assert epochs(store) == list(left)
     assert [at.epoch for at in plan.checkpoints] == sorted(set(range(1, 13)) - set(left))
     assert len(plan.files) * FILE_BYTES == plan.bytes
@@ -108,7 +108,7 @@ def test_a_checkpoint_beyond_any_limit_is_deleted(
 
 def test_files_are_deleted_with_the_last_checkpoint_that_needs_them(store: Location) -> None:
     before = set(names(store))
-    plan = pruned(store, KeepSection(checkpoints=2))
+    plan = run_prune(store, KeepSection(checkpoints=2))
     # 11 and 12 begin at base 8.
     assert set(names(store)) & before == {
         *(base_name(s, Cursor(8, 1)) for s in range(2)),
@@ -120,23 +120,23 @@ def test_files_are_deleted_with_the_last_checkpoint_that_needs_them(store: Locat
 
 def test_a_dry_run_deletes_nothing_and_returns_the_same_plan(store: Location) -> None:
     before = names(store)
-    planned = pruned(store, KeepSection(checkpoints=2), dry_run=True)
+    planned = run_prune(store, KeepSection(checkpoints=2), dry_run=True)
     assert names(store) == before
-    assert pruned(store, KeepSection(checkpoints=2)) == planned
-    assert pruned(store, KeepSection(checkpoints=2)) == PrunePlan()
+    assert run_prune(store, KeepSection(checkpoints=2)) == planned
+    assert run_prune(store, KeepSection(checkpoints=2)) == PrunePlan()
 
 
 def test_a_snapshot_keeps_its_checkpoint_until_it_is_deleted(location: Location) -> None:
     put(location, history())
     create_snapshot(CheckpointCatalog(location), "before-sale", Cursor(6, 1), now_us=START_US)
-    pruned(location, KeepSection(checkpoints=2))
+    run_prune(location, KeepSection(checkpoints=2))
     assert epochs(location) == [6, 11, 12]
     # Even where its commit is lost.
     location.delete([manifest_name(Cursor(6, 1))])
-    pruned(location, KeepSection(checkpoints=2))
+    run_prune(location, KeepSection(checkpoints=2))
     assert epochs(location) == [6, 11, 12]
     delete_snapshot(location, "before-sale")
-    pruned(location, KeepSection(checkpoints=2))
+    run_prune(location, KeepSection(checkpoints=2))
     assert epochs(location) == [11, 12]
     assert block_name(0, Cursor(6, 1)) not in names(location)
 
@@ -190,7 +190,7 @@ def test_files_of_the_next_checkpoint_are_kept(store: Location) -> None:
     ]
     for name in coming + orphans:
         store.write(name, [b"x"])
-    plan = pruned(store, KeepSection())
+    plan = run_prune(store, KeepSection())
     assert sorted(plan.files) == sorted(orphans)
     assert set(coming) <= set(names(store))
     assert not set(orphans) & set(names(store))
@@ -204,7 +204,7 @@ def test_leftovers_are_deleted(tmp_path: Path) -> None:
     (tmp_path / f"blocks/shard-0000/x{UNFINISHED}1-1").write_bytes(b"half")
     location.write(manifest_name(Cursor(2, 1)), [b"damaged"])
     location.write(manifest_name(Cursor(11, 1)), [b"damaged"])
-    plan = pruned(location, KeepSection(checkpoints=4))
+    plan = run_prune(location, KeepSection(checkpoints=4))
     assert sorted(plan.leftovers) == [
         f"blocks/shard-0000/x{UNFINISHED}1-1",
         *(lease_name(generation) for generation in (1, 2, 3)),
@@ -221,21 +221,21 @@ def test_nothing_is_deleted_if_a_manifest_or_snapshot_is_unreadable(store: Locat
     whole = store.read("snapshots/good.snapshot")
     store.write("snapshots/good.snapshot", [whole[:-1]])
     with pytest.raises(CorruptFileError, match="nothing was deleted"):
-        pruned(store, KeepSection(checkpoints=1))
+        run_prune(store, KeepSection(checkpoints=1))
     delete_snapshot(store, "good")
-    foreign = seal_record(FileKind.MANIFEST, manifest_fields(make_manifest(5)))
+    foreign = encode_record(FileKind.MANIFEST, manifest_to_fields(make_manifest(5)))
     content = bytearray(foreign[:-16])
     content[4] = VERSION + 1
     store.write(manifest_name(Cursor(5, 1)), [content, xxhash.xxh3_128_digest(bytes(content))])
     with pytest.raises(StoreError, match="nothing was deleted"):
-        pruned(store, KeepSection(checkpoints=1))
+        run_prune(store, KeepSection(checkpoints=1))
     assert names(store) == before
 
 
 def test_a_store_without_a_checkpoint_keeps_everything(store: Location) -> None:
     store.delete([name for name in names(store) if name.startswith("commits")])
     before = names(store)
-    assert pruned(store, KeepSection(checkpoints=1)) == PrunePlan()
+    assert run_prune(store, KeepSection(checkpoints=1)) == PrunePlan()
     assert names(store) == before
 
 
@@ -266,7 +266,7 @@ def test_crash_between_steps_leaves_every_checkpoint_intact(location: Location, 
         )
     assert done == STEPS[: STEPS.index(last) + 1]
     assert {3, 5, 6} <= set(epochs(location))
-    pruned(location, KeepSection(checkpoints=2))
+    run_prune(location, KeepSection(checkpoints=2))
     assert epochs(location) == [3, 5, 6]
     # A base and its two blocks, three older blocks, three commits, a snapshot.
     assert len(names(location)) == 3 + 3 + 3 + 1
@@ -286,7 +286,7 @@ def test_crash_within_any_step_leaves_every_checkpoint_intact(
             assert {11, 12} <= set(epochs(store)), deleted
 
     monkeypatch.setattr(store, "delete", check)
-    pruned(store, KeepSection(checkpoints=2))
+    run_prune(store, KeepSection(checkpoints=2))
     assert len(deleted) == 10 + 18
 
 
@@ -299,7 +299,7 @@ def test_a_snapshot_made_while_pruning_keeps_its_files(store: Location) -> None:
     assert epochs(store) == [2, 12]
 
 
-@pytest.mark.parametrize("seed", [*range(5), *more(range(5, 20))])
+@pytest.mark.parametrize("seed", [*range(5), *extra_cases(range(5, 20))])
 def test_after_any_history_exactly_the_needed_files_are_kept(tmp_path: Path, seed: int) -> None:
     print(f"seed {seed}")
     draw = random.Random(seed)  # noqa: S311
@@ -331,16 +331,18 @@ def test_after_any_history_exactly_the_needed_files_are_kept(tmp_path: Path, see
             policy = KeepSection(checkpoints=checkpoints, bytes=n_bytes)
             prune(catalog, policy, now_us=START_US)
             manifests = [
-                manifest for manifest in manifests if manifest.at in catalog.survey().manifests
+                manifest
+                for manifest in manifests
+                if manifest.at in catalog.take_inventory().manifests
             ]
-            pinned = set(catalog.survey().pins.values())
+            pinned = set(catalog.take_inventory().pins.values())
             left = [checkpoint.at for checkpoint in catalog.checkpoints()]
             assert pinned | {at} <= set(left)
             assert checkpoints is None or len(set(left) - pinned) <= checkpoints
             epochs(location)
             needed = {
                 name
-                for manifest in catalog.survey().manifests.values()
+                for manifest in catalog.take_inventory().manifests.values()
                 for c in manifest.shards
                 for name in [
                     *([base_name(c.shard, c.base)] if c.base else []),
@@ -364,7 +366,7 @@ def test_snapshot_is_created_only_once(location: Location) -> None:
     catalog = CheckpointCatalog(location)
     made = create_snapshot(catalog, "a", Cursor(2, 1), now_us=5)
     assert create_snapshot(catalog, "a", Cursor(2, 1), now_us=9) == made
-    assert catalog.survey().pins == {"a": Cursor(2, 1)}
+    assert catalog.take_inventory().pins == {"a": Cursor(2, 1)}
     assert made.manifest.worker == b"\0worker"
     with pytest.raises(SpecError, match="for checkpoint 2; choose another name"):
         create_snapshot(catalog, "a", Cursor(3, 1), now_us=5)
@@ -382,4 +384,4 @@ def test_a_snapshot_of_a_checkpoint_with_missing_files_is_rejected(location: Loc
     location.delete([block_name(1, Cursor(2, 1))])
     with pytest.raises(NoCheckpointError, match="is missing 1 of its 6 files"):
         create_snapshot(CheckpointCatalog(location), "a", Cursor(3, 1), now_us=5)
-    assert CheckpointCatalog(location).survey().pins == {}
+    assert CheckpointCatalog(location).take_inventory().pins == {}

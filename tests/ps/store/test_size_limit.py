@@ -8,14 +8,14 @@ import pytest
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.inventory import Inventory
-from trilith.ps.store.names import cursor_of
-from trilith.ps.store.retention import plan
+from trilith.ps.store.names import parse_cursor
+from trilith.ps.store.retention import plan_pruning
 from trilith.ps.store.settings import StoreSection
 
 GIB, DAY_S, KEEP = 1 << 30, 86_400, StoreSection("store").keep
 
 
-def prunings(times_s, per_base, model=lambda _: GIB, keep=KEEP, pinned=()):
+def simulate_pruning(times_s, per_base, model=lambda _: GIB, keep=KEEP, pinned=()):
     """Write checkpoints whose blocks reach the model's size `per_base` at a time.
 
     Yield the store's size in GiB before each pruning, and the checkpoints' ages after it.
@@ -31,11 +31,11 @@ def prunings(times_s, per_base, model=lambda _: GIB, keep=KEEP, pinned=()):
         if number % per_base == 0:
             size = sum([*bases.values(), *blocks.values()]) / GIB
             found = Inventory(blocks, bases, kept, kept)
-            planned = plan(found, keep, now_us=made.created_us, pinned=pinned)
+            planned = plan_pruning(found, keep, now_us=made.created_us, pinned=pinned)
             for at in planned.checkpoints:
                 del kept[at]
             for name in planned.files:
-                del (bases if name.endswith("base") else blocks)[0, cursor_of(name)]
+                del (bases if name.endswith("base") else blocks)[0, parse_cursor(name)]
             yield size, sorted(now_s - manifest.created_us // 10**6 for manifest in kept.values())
 
 
@@ -43,7 +43,9 @@ def prunings(times_s, per_base, model=lambda _: GIB, keep=KEEP, pinned=()):
 def test_fast_changing_model_keeps_a_day_of_history_within_30_copies(per_base):
     # Two days with a checkpoint every few minutes, and then one every second.
     slow = range(0, 2 * DAY_S, 2_400 // per_base)
-    sizes, ages = zip(*prunings([*slow, *range(2 * DAY_S, 2 * DAY_S + 400)], per_base), strict=True)
+    sizes, ages = zip(
+        *simulate_pruning([*slow, *range(2 * DAY_S, 2 * DAY_S + 400)], per_base), strict=True
+    )
     assert 26 < max(sizes) <= 30
     for left in ages[40:]:
         assert DAY_S <= left[-1] <= 1.3 * DAY_S
@@ -53,47 +55,52 @@ def test_fast_changing_model_keeps_a_day_of_history_within_30_copies(per_base):
 
 
 def test_a_tight_limit_makes_the_history_coarser_but_not_shorter():
-    *_, (size, ages) = prunings(range(0, DAY_S, 600), 1, keep=replace(KEEP, copies=12))
+    *_, (size, ages) = simulate_pruning(range(0, DAY_S, 600), 1, keep=replace(KEEP, copies=12))
     assert size <= 12
     assert ages[-1] == DAY_S - 600
 
 
 def test_a_small_store_is_not_thinned():
-    *_, (_, ages) = prunings(range(60), 1, lambda _: 1 << 20)
+    *_, (_, ages) = simulate_pruning(range(60), 1, lambda _: 1 << 20)
     assert len(ages) == 60
 
 
 def test_a_model_that_was_emptied_keeps_its_history():
-    *_, (_, ages) = prunings(range(20), 1, lambda epoch: GIB if epoch < 10 else 1)
+    *_, (_, ages) = simulate_pruning(range(20), 1, lambda epoch: GIB if epoch < 10 else 1)
     assert len(ages) == 20
 
 
 def test_snapshots_do_not_displace_other_checkpoints():
-    *_, (_, ages) = prunings(range(60), 1, pinned=[Cursor(epoch, 1) for epoch in range(1, 21)])
+    *_, (_, ages) = simulate_pruning(
+        range(60), 1, pinned=[Cursor(epoch, 1) for epoch in range(1, 21)]
+    )
     assert ages[-20:] == list(range(40, 60))
     assert len(ages) == 20 + 13
 
 
-def dropped(chains, blocks, bases, rows=0):
+def pruned_epochs(chains, blocks, bases, rows=0):
     """Return the epochs that pruning deletes, given one chain for each epoch and the files' sizes by epoch."""
     made = [make_manifest(at, [shard], created_us=at * 10**6) for at, shard in enumerate(chains, 1)]
     kept = {manifest.at: replace(manifest, rows={"default": rows}) for manifest in made}
     files = ({(0, Cursor(at, 1)): size for at, size in sizes.items()} for sizes in (blocks, bases))
-    planned = plan(Inventory(*files, kept, kept), KEEP, now_us=made[-1].created_us)
+    planned = plan_pruning(Inventory(*files, kept, kept), KEEP, now_us=made[-1].created_us)
     return [at.epoch for at in planned.checkpoints]
 
 
 def test_checkpoints_that_share_all_files_with_the_newest_are_kept():
     chains = [chain(0, None, range(1, end + 1)) for end in range(1, 41)]
-    assert dropped(chains, dict.fromkeys(range(1, 41), GIB), {}) == []
+    assert pruned_epochs(chains, dict.fromkeys(range(1, 41), GIB), {}) == []
 
 
 def test_a_model_that_has_outgrown_its_base_snapshots_keeps_its_history():
     chains = [chain(0, 1, []), chain(0, 2, []), chain(0, 2, [3])]
-    assert dropped(chains, {3: GIB}, {1: 1_000, 2: 1_000}) == []
+    assert pruned_epochs(chains, {3: GIB}, {1: 1_000, 2: 1_000}) == []
 
 
 @pytest.mark.parametrize(("rows", "epochs"), [(0, [1]), (40 * GIB // 76, [])])
 def test_a_model_that_has_grown_by_many_blocks_keeps_its_history(rows, epochs):
     chains = [chain(0, 1, []), chain(0, 2, range(3, 43))]
-    assert dropped(chains, dict.fromkeys(range(3, 43), GIB), {1: 1_000, 2: 1_000}, rows) == epochs
+    assert (
+        pruned_epochs(chains, dict.fromkeys(range(3, 43), GIB), {1: 1_000, 2: 1_000}, rows)
+        == epochs
+    )

@@ -13,14 +13,14 @@ from trilith.base.errors import CorruptFileError
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.block_file import read_block, write_block
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import BASES, block_name, manifest_name
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.reset_filter import filter_for
+from trilith.ps.store.reset_filter import build_reset_filter
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.resume import Restorer, ResumeSpec
-from trilith.ps.store.tasks import run_in_place
+from trilith.ps.store.tasks import run_tasks_serially
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -37,7 +37,7 @@ def checkpoint(job: Job) -> Manifest:
     """Train, and commit a checkpoint."""
     job.learn(4)
     job.seal()
-    manifest = replace(job.commit(), description=describe(specs(len(job.shards))))
+    manifest = replace(job.commit(), description=describe_model(specs(len(job.shards))))
     job.location.write(manifest_name(manifest.at), [encode_manifest(manifest)])
     return manifest
 
@@ -49,7 +49,7 @@ def bases(location: Location) -> dict[str, bytes]:
 def run_copies(location: Location, tasks: Sequence[StoreTask[Any]], _: object = None) -> list[Any]:
     """Run two pickled copies of each task, the last task first."""
     copies = [pickle.loads(pickle.dumps(task)) for task in [*tasks, *tasks]]  # noqa: S301
-    results = run_in_place(location, copies[::-1])[::-1]
+    results = run_tasks_serially(location, copies[::-1])[::-1]
     return pickle.loads(pickle.dumps(results[: len(tasks)]))  # noqa: S301
 
 
@@ -58,7 +58,7 @@ def test_resharding_writes_the_same_bytes_however_its_tasks_run(
     tmp_path: Path, before: int, after: int
 ) -> None:
     found = []
-    for run in (run_in_place, run_copies):
+    for run in (run_tasks_serially, run_copies):
         location = open_location(str(tmp_path / run.__name__))
         manifest = checkpoint(Job(location, before))
         made = reshard_bases(
@@ -67,7 +67,7 @@ def test_resharding_writes_the_same_bytes_however_its_tasks_run(
             after,
             Cursor(9, 9),
             memory_bytes=PLENTY,
-            reset_filter=filter_for(manifest, specs(after), ["factors.1"]),
+            reset_filter=build_reset_filter(manifest, specs(after), ["factors.1"]),
             run_tasks=run,
         )
         found.append((made, bases(location)))
@@ -100,10 +100,10 @@ def test_late_tasks_of_a_corrupt_checkpoint_do_not_overwrite_fallback_bases(
         if tasks[0].action == "writing" and not late:
             late.extend(tasks[1:])
             raise CorruptFileError(block_name(0, newest.at), "is damaged")
-        return run_in_place(location, tasks)
+        return run_tasks_serially(location, tasks)
 
     restorer = Restorer(location, CheckpointCatalog(location), lambda _: None, PLENTY, run)
-    chosen = restorer.choose(specs(3), ResumeSpec(), set(), generation=2)
-    assert run_in_place(location, late)
+    chosen = restorer.choose_checkpoint(specs(3), ResumeSpec(), set(), generation=2)
+    assert run_tasks_serially(location, late)
     assert chosen.manifest is not None
     assert rows_of(restorer.restore(chosen.manifest, specs(3))) == older

@@ -18,11 +18,11 @@ from trilith.ps.optimizers import AdaGrad, QuantileSketch, Sgd
 from trilith.ps.state.legacy import QUANTILES
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.compaction import compact
-from trilith.ps.store.compatibility import differences, regressions_dropped
-from trilith.ps.store.description import DenseDescription, describe
-from trilith.ps.store.migration import migrated_dense, padded
+from trilith.ps.store.compatibility import dropped_regressions, find_incompatibilities
+from trilith.ps.store.description import DenseDescription, describe_model
+from trilith.ps.store.migration import migrate_dense_description, pad_rows
 from trilith.ps.store.names import block_name
-from trilith.ps.store.reset_filter import ResetFilter, filter_for, resettable
+from trilith.ps.store.reset_filter import ResetFilter, build_reset_filter, resettable_names
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.transfer import TransferFilter, transfer_differences
@@ -32,7 +32,7 @@ USER, AGE, BOTH = DESCRIPTION.features
 STORED = replace(DESCRIPTION, features=(USER, AGE, replace(BOTH, in_use=True)))
 
 
-def changed(tables=None, dense=None, **fields):
+def modified_model(tables=None, dense=None, **fields):
     """Return the stored model with some parts replaced, or removed if they are None."""
     tables, dense = (
         {name: part for name, part in {**parts, **(changes or {})}.items() if part is not None}
@@ -46,51 +46,55 @@ def changed(tables=None, dense=None, **fields):
     [
         (STORED, set(), []),
         (
-            changed({"bias": None}),
+            modified_model({"bias": None}),
             {"bias"},
             ["not copied, because the job does not have them: bias"],
         ),
         (
-            changed(dense={"mlp.w": None}),
+            modified_model(dense={"mlp.w": None}),
             {"mlp.w"},
             ["not copied, because the job does not have them: mlp.w"],
         ),
         (
-            changed({"default": replace(DEFAULT, slots={2: "kept 60 s"})}, features=(USER, AGE)),
+            modified_model(
+                {"default": replace(DEFAULT, slots={2: "kept 60 s"})}, features=(USER, AGE)
+            ),
             {"both"},
             ["not copied, because the job does not have them: both"],
         ),
         (
-            changed({"default": replace(DEFAULT, slots={2: "kept 60 s"})}, features=None),
+            modified_model({"default": replace(DEFAULT, slots={2: "kept 60 s"})}, features=None),
             {"default.1"},
             ["not copied, because the job does not have them: default.1"],
         ),
         (
-            changed(features=(USER, replace(AGE, name="years", settings=()), STORED.features[2])),
+            modified_model(
+                features=(USER, replace(AGE, name="years", settings=()), STORED.features[2])
+            ),
             {"age"},
             ["not copied, because the job does not have them: age"],
         ),
         (
-            changed(
+            modified_model(
                 {"default": replace(DEFAULT, width=4, optimizer="sgd", slots={1: "y", 2: "y"})}
             ),
             {"default"},
             ["reset: default: a row has 4 weights in the job, 8 in the store"],
         ),
         (
-            changed({"default": replace(DEFAULT, width=9)}),
+            modified_model({"default": replace(DEFAULT, width=9)}),
             {"default"},
             ["reset: default: a row has 9 weights in the job, 8 in the store"],
         ),
         (
-            changed(dense={"mlp.w": replace(LAYER, shape=(4, 3))}),
+            modified_model(dense={"mlp.w": replace(LAYER, shape=(4, 3))}),
             {"mlp.w"},
             [
                 "reset: mlp.w: its inputs or its shape have changed: [4, 3] in the job, [4, 2] in the store"
             ],
         ),
         (
-            changed(
+            modified_model(
                 {"default": replace(DEFAULT, optimizer="sgd")},
                 {"mlp.w": replace(LAYER, optimizer="ada")},
             ),
@@ -104,33 +108,33 @@ def changed(tables=None, dense=None, **fields):
 )
 def test_each_partially_copied_part_is_reported_once(job, reset, lines):
     found = transfer_differences(STORED, job, ())
-    assert (found.reset, found.reported()) == (reset, lines)
+    assert (found.reset_parts, found.messages()) == (reset, lines)
     if reset:
-        assert transfer_differences(STORED, job, reset).reported() == []
+        assert transfer_differences(STORED, job, reset).messages() == []
 
 
 @pytest.mark.parametrize("settings", ["kept 30 s", "kept 90 s"])
 def test_changed_settings_of_a_copied_slot_are_reported(settings):
-    job = changed({"default": replace(DEFAULT, slots={**DEFAULT.slots, 2: settings})})
-    (line,) = transfer_differences(STORED, job, ()).reported()
+    job = modified_model({"default": replace(DEFAULT, slots={**DEFAULT.slots, 2: settings})})
+    (line,) = transfer_differences(STORED, job, ()).messages()
     assert line.endswith(f"{settings}; previously kept 60 s")
-    assert transfer_differences(STORED, job, ["user"]).reported() == []
+    assert transfer_differences(STORED, job, ["user"]).messages() == []
 
 
 def test_recommender_state_is_rebuilt_with_a_single_notice():
     stored = replace(STORED, tables={"@neighbors": DEFAULT, **STORED.tables})
-    job = changed({"@neighbors": replace(DEFAULT, width=1, optimizer="other"), "bias": None})
+    job = modified_model({"@neighbors": replace(DEFAULT, width=1, optimizer="other"), "bias": None})
     found = transfer_differences(stored, job, ())
-    assert (found.reset, found.new_state) == ({"bias"}, {})
+    assert (found.reset_parts, found.new_state) == ({"bias"}, {})
     assert "only the ranker is copied" in found.changed[0]
     assert (
         "width is 1 in the job, 8 in the store (set by model.neighbors"
-        in differences(stored, job)[0]
+        in find_incompatibilities(stored, job)[0]
     )
 
 
 def test_warm_start_keeps_weights_but_drops_stream_and_foreign_optimizer_state():
-    stored = replace(make_manifest(1), description=describe(specs(1)))
+    stored = replace(make_manifest(1), description=describe_model(specs(1)))
     tables = (TABLES[0], replace(TABLES[1], rule=AdaGrad()))
     spec = replace(
         specs(1, "new")[0], tables=tables, dense=(replace(DENSE[0], optimizer=Sgd()), DENSE[1])
@@ -144,7 +148,7 @@ def test_warm_start_keeps_weights_but_drops_stream_and_foreign_optimizer_state()
     )
     block = replace(make_block(1, rows), dense=dict.fromkeys(("layer.0", "layer.1"), layer))
     transfer = TransferFilter(stored, [spec], {"unused"})
-    copy = transfer.block(block)
+    copy = transfer.filter_block(block)
     assert (copy.model, copy.event_ts_us, copy.pushes_applied, copy.pushes_repeated) == (
         "new",
         0,
@@ -155,8 +159,11 @@ def test_warm_start_keeps_weights_but_drops_stream_and_foreign_optimizer_state()
     assert copy.tables.keys() == {"factors", "linear"}
     assert copy.tables["factors"] is rows["factors"]
     assert copy.tables["linear"].weights is rows["linear"].weights
-    assert (copy.tables["linear"].state.shape, transfer.shape("linear", 1, 2)) == ((2, 1), (1, 1))
-    assert transfer.shape("factors", 9, 5) == (9, 5)
+    assert (copy.tables["linear"].state.shape, transfer.converted_widths("linear", 1, 2)) == (
+        (2, 1),
+        (1, 1),
+    )
+    assert transfer.converted_widths("factors", 9, 5) == (9, 5)
     assert (copy.dense["layer.0"].state.size, copy.dense["layer.1"]) == (0, layer)
 
 
@@ -164,19 +171,19 @@ def test_a_reset_slot_loses_its_rows_and_its_removals():
     rng, last = np.random.default_rng(0), 65_535 << 48
     reset = ResetFilter(["a.b.65535", "a.b.65536", "a.b.x", "7"])
     for fids, removed in (([1, last], [2]), ([1], [2, last])):
-        rows = reset.rows("a.b", table_delta(rng, (1, 0), fids, removed))
+        rows = reset.convert("a.b", table_delta(rng, (1, 0), fids, removed))
         assert (rows.fids.tolist(), rows.removed.tolist()) == ([1], [2])
     rows = table_delta(rng, (1, 0), [1], [2])
-    assert reset.rows("a.b", rows) is rows
+    assert reset.convert("a.b", rows) is rows
 
 
 def test_only_a_changed_job_rewrites_its_checkpoint():
-    stored = replace(make_manifest(1), description=describe(specs(2)))
-    assert not filter_for(stored, specs(2)).changes_anything
-    assert filter_for(stored, specs(2), ["linear"]).changes_anything
+    stored = replace(make_manifest(1), description=describe_model(specs(2)))
+    assert not build_reset_filter(stored, specs(2)).changes_anything
+    assert build_reset_filter(stored, specs(2), ["linear"]).changes_anything
     assert ResetFilter(widths={"linear": 2}).changes_anything
     assert ResetFilter(reslices=True).changes_anything
-    assert resettable(STORED) == {
+    assert resettable_names(STORED) == {
         "user",
         "age",
         "both",
@@ -190,8 +197,8 @@ def test_only_a_changed_job_rewrites_its_checkpoint():
 
 def test_the_rows_of_earlier_releases_are_padded_with_zeros_at_the_end():
     rows = table_delta(np.random.default_rng(0), (2, 0), [1, 2])
-    assert padded(rows, 2) is padded(rows, 1) is rows
-    assert padded(rows, 3).weights.tolist() == [[*row, 0] for row in rows.weights.tolist()]
+    assert pad_rows(rows, 2) is pad_rows(rows, 1) is rows
+    assert pad_rows(rows, 3).weights.tolist() == [[*row, 0] for row in rows.weights.tolist()]
 
 
 @pytest.mark.parametrize(
@@ -215,13 +222,13 @@ def test_the_rows_of_earlier_releases_are_padded_with_zeros_at_the_end():
     ],
 )
 def test_a_layers_state_may_change_size_only_with_its_inputs(layer, faults):
-    found = differences(STORED, changed(dense={"mlp.w": layer}))
+    found = find_incompatibilities(STORED, modified_model(dense={"mlp.w": layer}))
     assert found == [f"dense variable mlp.w: {fault}" for fault in faults]
 
 
 def test_only_the_quantiles_of_earlier_releases_get_sketches():
     old = DenseDescription((2, 3), 6, "running_mean")
-    assert migrated_dense(QUANTILES, old) == DenseDescription(
+    assert migrate_dense_description(QUANTILES, old) == DenseDescription(
         (2, 3), QuantileSketch().state_width(6), QuantileSketch.name
     )
     for name, optimizer in (
@@ -231,21 +238,21 @@ def test_only_the_quantiles_of_earlier_releases_get_sketches():
         (QUANTILES, "sgd"),
     ):
         variable = replace(old, optimizer=optimizer)
-        assert migrated_dense(name, variable) is variable
+        assert migrate_dense_description(name, variable) is variable
 
 
 def test_a_stacked_regression_is_dropped_only_if_its_inputs_change():
     regression = replace(LAYER, optimizer="stacked_regression")
-    stored = changed(dense={"stack": regression, "floor": replace(LAYER, optimizer="floor")})
-    assert differences(stored, STORED) == []
-    assert regressions_dropped(stored, {"stack": LAYER.parts}) == {"floor"}
-    assert regressions_dropped(stored, {"stack": (), "floor": LAYER.parts}) == {"stack"}
+    stored = modified_model(dense={"stack": regression, "floor": replace(LAYER, optimizer="floor")})
+    assert find_incompatibilities(stored, STORED) == []
+    assert dropped_regressions(stored, {"stack": LAYER.parts}) == {"floor"}
+    assert dropped_regressions(stored, {"stack": (), "floor": LAYER.parts}) == {"stack"}
 
 
 def test_all_missing_parts_are_reported_even_if_others_are_reset():
     tables = dict.fromkeys("abc", DEFAULT)
     stored = replace(STORED, tables=tables, dense=dict.fromkeys("xyz", LAYER))
-    assert differences(stored, replace(STORED, tables={}, dense={}), ["a", "x"]) == [
+    assert find_incompatibilities(stored, replace(STORED, tables={}, dense={}), ["a", "x"]) == [
         f"{part} is in the store, not in the job"
         for part in ("table b", "table c", "dense variable y", "dense variable z")
     ]
@@ -260,16 +267,19 @@ def test_dense_variables_are_sliced_or_joined_as_the_job_requires(
     job = Job(location, 2)
     job.learn(2)
     job.seal()
-    expected, made = dense_of(job.shards), replace(job.commit(), description=describe(specs(2)))
+    expected, made = (
+        dense_of(job.shards),
+        replace(job.commit(), description=describe_model(specs(2))),
+    )
     for number, least in enumerate((stored_least, job_least, 7), 10):
         monkeypatch.setattr(dense_slices, "MIN_SLICED_SIZE", least)
-        convert = filter_for(made, specs(2))
+        convert = build_reset_filter(made, specs(2))
         assert convert.reslices == (made.description.dense["layer.0"].sliced != (least == 6))
         restored = restore_shards(location, made, specs(2))
         chains, _ = reshard_bases(
             location, made, 2, Cursor(number, number), memory_bytes=1 << 20, reset_filter=convert
         )
-        made = replace(rebased(made, chains), description=describe(specs(2)))
+        made = replace(rebased(made, chains), description=describe_model(specs(2)))
         assert dense_of(restored) == dense_of(restore_shards(location, made, specs(2)))
         assert len(dense_of(restored)) == (12 if least == 6 else 6)
     assert (dense_of(restored), rows_of(restored)) == (expected, rows_of(job.shards))

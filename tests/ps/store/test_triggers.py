@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.ps.store.blocks_by_hand import random_chain
-from tests.ps.store.leases import elsewhere, take
+from tests.ps.store.leases import remote_holder, take_lease
 from tests.ps.store.manifests import DESCRIPTION
 from tests.ps.store.models import commit
 from tests.simulation.environment import simulation
@@ -38,7 +38,7 @@ class Saved:
 
     def __init__(self, scheduler, **policy):
         self.scheduler, self.store, self.epoch, self.kept = scheduler, MemoryStore(scheduler), 0, []
-        lease = take(self.store, scheduler)
+        lease = take_lease(self.store, scheduler)
         chains = [ShardChain(0, None, ())]
         self.writer = StoreWriter(self.store, lease, "m", DESCRIPTION, chains, clock=scheduler)
         self.maintenance = Maintenance(
@@ -150,7 +150,7 @@ def test_a_writer_that_was_replaced_stops_its_maintenance(saved):
     job = saved(prune_checkpoints=1, keep=KeepSection(1))
     job.save(1)
     manifest = commit(job.writer, job.store, [block(2)])
-    take(job.store, job.scheduler, elsewhere(), takeover=True)
+    take_lease(job.store, job.scheduler, remote_holder(), takeover=True)
     job.maintenance.record(manifest)
     job.scheduler.sleep(100.0)
     assert "failed" not in job.maintenance.error

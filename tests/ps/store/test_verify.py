@@ -22,7 +22,7 @@ from trilith.ps.store.manifest import Manifest, ShardChain, encode_manifest
 from trilith.ps.store.names import base_name, block_name, lease_name, manifest_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.snapshots import create_snapshot
-from trilith.ps.store.verify import StoreVerification, verify
+from trilith.ps.store.verify import StoreVerification, verify_store
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.system
 
 def fill(location: Location) -> None:
     """Two shards, five epochs; a base at 3, at which commits 4 and 5 begin."""
-    holder = LeaseHolder.of_this_process("job")
+    holder = LeaseHolder.for_this_process("job")
     acquire_lease(location, holder, clock=ManualClock(5), lease_s=9).release()
     rng = np.random.default_rng(1)
     chains = [ShardChain(shard, None, ()) for shard in range(2)]
@@ -61,7 +61,7 @@ def put(location: Location, manifest: Manifest) -> None:
     location.write(manifest_name(manifest.at), [encode_manifest(manifest)])
 
 
-def whole(report: StoreVerification) -> list[int]:
+def intact_epochs(report: StoreVerification) -> list[int]:
     return [checkpoint.at.epoch for checkpoint in report.checkpoints if checkpoint.whole]
 
 
@@ -74,9 +74,9 @@ def damage(location: Location, name: str, at: int = -20) -> None:
 def test_intact_store_passes_verification(location: Location) -> None:
     fill(location)
     progress: list[tuple[int, int]] = []
-    report = verify(location, on_progress=lambda done, total: progress.append((done, total)))
+    report = verify_store(location, on_progress=lambda done, total: progress.append((done, total)))
     assert report.problems == ()
-    assert whole(report) == [1, 2, 3, 4, 5]
+    assert intact_epochs(report) == [1, 2, 3, 4, 5]
     assert report.newest_intact == Cursor(5, 1)
     assert (report.orphans, report.strangers) == ((), ())
     files = [info for info in location.list() if info.name != "store.lock"]
@@ -112,28 +112,28 @@ def test_corruption_is_reported_with_its_impact(
     store: Location, name: str, left: list[int]
 ) -> None:
     damage(store, name)
-    report = verify(store)
+    report = verify_store(store)
     assert [problem.name for problem in report.problems] == [name]
     assert "\n" not in str(report.problems[0])
     assert str(report.problems[0]).startswith(f"{name}: ")
-    assert whole(report) == left
+    assert intact_epochs(report) == left
     store.write(name, [store.read(name)[:-1]])
-    assert [problem.name for problem in verify(store).problems] == [name]
+    assert [problem.name for problem in verify_store(store).problems] == [name]
 
 
 def test_missing_file_is_reported_with_its_impact(store: Location) -> None:
     name = block_name(1, Cursor(4, 1))
     store.delete([name])
     for deep in (True, False):
-        report = verify(store, deep=deep)
+        report = verify_store(store, deep=deep)
         assert [str(problem) for problem in report.problems] == [f"{name}: is missing"]
-        assert whole(report) == [1, 2, 3]
+        assert intact_epochs(report) == [1, 2, 3]
         assert report.checkpoints[-1].faults == report.problems
 
 
 def test_a_shallow_verification_finds_only_missing_files(store: Location) -> None:
     damage(store, block_name(0, Cursor(5, 1)))
-    report = verify(store, deep=False)
+    report = verify_store(store, deep=False)
     assert report.problems == ()
     assert report.files == 5 + 1 + 1 + 1
 
@@ -143,7 +143,7 @@ def test_misnamed_block_is_reported(store: Location) -> None:
     for other in (block_name(0, Cursor(4, 1)), block_name(1, Cursor(5, 1))):
         name = block_name(0, Cursor(5, 1))
         store.write(name, [store.read(other)])
-        report = verify(store)
+        report = verify_store(store)
         assert [problem.name for problem in report.problems] == [name]
         assert "holds an update of shard" in report.problems[0].fault
 
@@ -151,9 +151,9 @@ def test_misnamed_block_is_reported(store: Location) -> None:
 def test_non_consecutive_block_is_reported_against_its_checkpoint(store: Location) -> None:
     chains = [ShardChain(s, None, (Cursor(1, 1), Cursor(4, 1))) for s in range(2)]
     put(store, make_manifest(9, chains, generation=2))
-    report = verify(store)
+    report = verify_store(store)
     assert report.problems == ()
-    assert whole(report) == [1, 2, 3, 4, 5]
+    assert intact_epochs(report) == [1, 2, 3, 4, 5]
     last = report.checkpoints[-1]
     assert [fault.name for fault in last.faults] == [
         block_name(shard, Cursor(4, 1)) for shard in range(2)
@@ -165,22 +165,22 @@ def test_orphaned_and_unrelated_files_pass_verification(store: Location) -> None
     write_block(store, make_block(9, shard=1))
     store.write("notes.txt", [b"someone's"])
     store.write("blocks/shard-0001/e1.block", [b"someone's"])
-    report = verify(store)
+    report = verify_store(store)
     assert report.problems == ()
     assert report.orphans == (block_name(1, Cursor(9, 1)),)
     assert report.strangers == ("blocks/shard-0001/e1.block", "notes.txt")
     damage(store, report.orphans[0])
-    assert [problem.name for problem in verify(store).problems] == [*report.orphans]
+    assert [problem.name for problem in verify_store(store).problems] == [*report.orphans]
 
 
 def test_one_checkpoint_can_be_verified_alone(store: Location) -> None:
     damage(store, block_name(0, Cursor(2, 1)))
-    report = verify(store, only=Cursor(5, 1))
-    assert (report.problems, whole(report), report.files) == ((), [5], 6)
-    report = verify(store, only=Cursor(2, 1))
-    assert (len(report.problems), whole(report), report.files) == (1, [], 4)
+    report = verify_store(store, only=Cursor(5, 1))
+    assert (report.problems, intact_epochs(report), report.files) == ((), [5], 6)
+    report = verify_store(store, only=Cursor(2, 1))
+    assert (len(report.problems), intact_epochs(report), report.files) == (1, [], 4)
     with pytest.raises(NoCheckpointError):
-        verify(store, only=Cursor(7, 1))
+        verify_store(store, only=Cursor(7, 1))
 
 
 def test_file_with_an_unsupported_version_fails_verification(store: Location) -> None:
@@ -188,11 +188,11 @@ def test_file_with_an_unsupported_version_fails_verification(store: Location) ->
     content = bytearray(store.read(name)[:-16])
     content[4] = 9
     store.write(name, [content, xxhash.xxh3_128_digest(bytes(content))])
-    report = verify(store)
+    report = verify_store(store)
     assert len(report.problems) == 1
     assert str(report.problems[0]).startswith(f"{name}: has format version 9, but this release")
 
 
 def test_empty_store_passes_verification(tmp_path: Path) -> None:
-    report = verify(open_location(str(tmp_path / "none")))
+    report = verify_store(open_location(str(tmp_path / "none")))
     assert report == StoreVerification(str(tmp_path / "none"), 0, 0, (), (), (), ())

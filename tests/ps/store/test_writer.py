@@ -9,20 +9,20 @@ import pytest
 
 from tests.ps.shards import SPEC, make_push
 from tests.ps.store.blocks_by_hand import make_block
-from tests.ps.store.leases import take
+from tests.ps.store.leases import take_lease
 from tests.ps.store.manifests import DESCRIPTION, chain
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreError, StoreInUseError
 from trilith.ps.block.block import Cursor
-from trilith.ps.block.header import header_of
+from trilith.ps.block.header import block_header
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.lease import StoreLease, acquire_lease
-from trilith.ps.store.lease_record import LeaseHolder, lease_in_force
+from trilith.ps.store.lease_record import LeaseHolder, active_lease
 from trilith.ps.store.manifest import ShardChain
-from trilith.ps.store.names import merged_at
+from trilith.ps.store.names import merged_cursor
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.writer import StoreWriter, WrittenEpoch
@@ -40,16 +40,18 @@ class Saved:
 
     def __init__(self, url: str) -> None:
         self.location = open_location(url)
-        holder = LeaseHolder.of_this_process("test")
+        holder = LeaseHolder.for_this_process("test")
         self.lease = acquire_lease(self.location, holder, clock=SystemClock(), lease_s=60.0)
         self.shards = [Shard(spec) for spec in SPECS]
         for shard in self.shards:
             shard.promote(self.lease.fencing_token)
-        self.writer = self.a_writer([ShardChain(number, None, ()) for number in (0, 1)])
+        self.writer = self.make_writer([ShardChain(number, None, ()) for number in (0, 1)])
 
-    def a_writer(self, chains: list[ShardChain]) -> StoreWriter:
+    def make_writer(self, chains: list[ShardChain]) -> StoreWriter:
         clock = ManualClock(5_000_000)
-        return StoreWriter(self.location, self.lease, "m", describe(SPECS), chains, clock=clock)
+        return StoreWriter(
+            self.location, self.lease, "m", describe_model(SPECS), chains, clock=clock
+        )
 
     def learn(self, shard: int, step: int) -> None:
         push = make_push(1, step, step + 1)
@@ -57,7 +59,7 @@ class Saved:
 
     def write(self, shard: int, epoch: int) -> tuple[Block, int]:
         block = self.shards[shard].seal(1, epoch)
-        return header_of(block), write_block(self.location, block)
+        return block_header(block), write_block(self.location, block)
 
 
 @pytest.fixture
@@ -113,7 +115,7 @@ def test_non_consecutive_header_is_rejected(saved: Saved) -> None:
 def test_a_fenced_writer_commits_nothing(saved: Saved) -> None:
     saved.learn(0, 0)
     header, n_bytes = saved.write(0, 2)
-    other = LeaseHolder.of_this_process("another")
+    other = LeaseHolder.for_this_process("another")
     acquire_lease(saved.location, other, clock=SystemClock(), lease_s=60.0, takeover=True)
     with pytest.raises(FencedError):
         saved.writer.commit(WrittenEpoch({0: header}, n_bytes, 2))
@@ -122,31 +124,31 @@ def test_a_fenced_writer_commits_nothing(saved: Saved) -> None:
 
 def test_a_successor_of_the_same_job_takes_over_at_once(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), SystemClock()
-    first = StoreLease(location, LeaseHolder.of_this_process("job"), clock, successor=True)
+    first = StoreLease(location, LeaseHolder.for_this_process("job"), clock, successor=True)
     with pytest.raises(StoreInUseError):
-        StoreLease(location, LeaseHolder.of_this_process("job"), clock)
+        StoreLease(location, LeaseHolder.for_this_process("job"), clock)
     with pytest.raises(StoreInUseError):
-        StoreLease(location, LeaseHolder.of_this_process("another job"), clock, successor=True)
-    second = StoreLease(location, LeaseHolder.of_this_process("job"), clock, successor=True)
+        StoreLease(location, LeaseHolder.for_this_process("another job"), clock, successor=True)
+    second = StoreLease(location, LeaseHolder.for_this_process("job"), clock, successor=True)
     assert second.fencing_token > first.fencing_token
     with pytest.raises(FencedError):
         first.check()
     with pytest.raises(FencedError):
-        first.advance()
+        first.next_fencing_token()
     second.release()
 
 
 def test_lease_keeps_the_file_lock_across_many_tokens(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), SystemClock()
-    lease = StoreLease(location, LeaseHolder.of_this_process("job"), clock)
+    lease = StoreLease(location, LeaseHolder.for_this_process("job"), clock)
     for _ in range(20):
-        lease.advance()
+        lease.next_fencing_token()
     assert (lease.first_fencing_token, lease.fencing_token) == (1, 21)
-    record = lease_in_force(location, clock.now_us())
+    record = active_lease(location, clock.now_us())
     assert record is not None
     assert record.locked
     lease.release()
-    StoreLease(location, LeaseHolder.of_this_process("another"), clock).release()
+    StoreLease(location, LeaseHolder.for_this_process("another"), clock).release()
 
 
 def test_new_files_replace_only_the_part_of_the_chain_that_they_cover(tmp_path, clock):
@@ -154,16 +156,16 @@ def test_new_files_replace_only_the_part_of_the_chain_that_they_cover(tmp_path, 
         open_location(str(tmp_path)),
         (chain(0, None, [1, 2, 3]), chain(1, None, [1, 2, 3])),
     )
-    with take(store, clock) as lease:
+    with take_lease(store, clock) as lease:
         writer = StoreWriter(store, lease, "m", DESCRIPTION, chains, clock=clock)
-        merged = (merged_at(Cursor(2, 1)),)
-        writer.adopt_bases({0: Cursor(9, 1)})
-        writer.adopt_merged(chain(0, 7, [1, 2]), merged)
+        merged = (merged_cursor(Cursor(2, 1)),)
+        writer.use_base_snapshots({0: Cursor(9, 1)})
+        writer.use_merged_blocks(chain(0, 7, [1, 2]), merged)
         assert writer.chains == chains
         for shard in (1, 0):
             writer.replace_chains(chains)
-            writer.adopt_merged(chain(shard, None, [1, 2]), merged)
-            writer.adopt_bases({1 - shard: Cursor(2, 1)})
+            writer.use_merged_blocks(chain(shard, None, [1, 2]), merged)
+            writer.use_base_snapshots({1 - shard: Cursor(2, 1)})
             assert writer.chains[shard].blocks == (*merged, Cursor(3, 1))
             assert writer.chains[1 - shard] == chain(1 - shard, 2, [3])
         for shard, follows, why in (

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self
 import pytest
 
 from tests.conditions import until
-from tests.ports import free_port, losing
+from tests.ports import blackhole_address, free_port
 from tests.processes import Forked
 from tests.seeds import seed_of
 from tests.serving import server_child
@@ -21,7 +21,7 @@ from tests.serving.world import (
     World,
     block,
     make_world,
-    predicted,
+    predict_call_count,
     wait_until_used,
 )
 from trilith.base.clock import ManualClock, SystemClock
@@ -157,21 +157,21 @@ def test_a_withdrawn_server_gets_no_more_calls() -> None:
             wait_until_used(client, one.target, two.target)
             with Load(client) as load:
                 load.wait_for(50)
-                one.withdraw()
-                _wait_until_passed_over(client, one.target)
+                one.mark_not_ready()
+                _wait_until_skipped(client, one.target)
                 load.wait_in_flight()
-                before = predicted(one)
+                before = predict_call_count(one)
                 load.wait_for(200)
-                assert predicted(one) == before
+                assert predict_call_count(one) == before
                 one.stop()
                 load.wait_for(100)
             assert load.errors == []
         assert before > 0
 
 
-def _wait_until_passed_over(client: PredictClient, target: str) -> None:
-    [upstream] = [u for u in client._roster._servers if u.target == target]
-    until(lambda: not upstream.is_good(), f"{target} is passed over")
+def _wait_until_skipped(client: PredictClient, target: str) -> None:
+    [upstream] = [u for u in client._servers._servers if u.target == target]
+    until(lambda: not upstream.is_healthy(), f"{target} is passed over")
 
 
 def test_hung_server_barely_delays_a_hedged_call() -> None:
@@ -198,18 +198,18 @@ def test_hung_server_causes_one_timeout_and_is_then_skipped(
             child.kill(signal.SIGSTOP)
             clock = SystemClock()
             began_s = clock.monotonic_s()
-            [upstream] = [u for u in client._roster._servers if u.target == child.target]
-            request, requested = upstream.ask, list[object]()
+            [upstream] = [u for u in client._servers._servers if u.target == child.target]
+            request, requested = upstream.send_request, list[object]()
 
             def recorded(*call: Any) -> Any:
                 requested.append(call)
                 return request(*call)
 
-            monkeypatch.setattr(upstream, "ask", recorded)
+            monkeypatch.setattr(upstream, "send_request", recorded)
             # It is passed over for a second, which a machine that is busy may spend between two lines of this.
             now_us = round(clock.monotonic_s() * 1e6)
             monkeypatch.setattr(upstream, "_clock", ManualClock(now_us))
-            while upstream.is_good():
+            while upstream.is_healthy():
                 assert clock.monotonic_s() - began_s < DEADLINE_S
                 # The other server may be late too, on a machine that is busy.
                 with suppress(PredictTimeoutError):
@@ -224,11 +224,11 @@ def test_hung_server_causes_one_timeout_and_is_then_skipped(
 
 
 def test_a_target_without_a_server_does_not_use_up_the_deadline() -> None:
-    with make_world().server() as server, losing() as nowhere:
+    with make_world().server() as server, blackhole_address() as nowhere:
         with PredictClient([nowhere, server.target], timeout_s=DEADLINE_S) as client:
             for _ in range(4):
                 _predict(client)
-        assert predicted(server) == 4
+        assert predict_call_count(server) == 4
 
 
 class Targets:
@@ -239,7 +239,7 @@ class Targets:
         self.error: Exception | None = None
         self._requested = threading.Event()
 
-    def wait_asked(self) -> None:
+    def wait_until_requested(self) -> None:
         """Until a client asks for them."""
         self._requested.clear()
         assert self._requested.wait(DEADLINE_S)
@@ -260,10 +260,10 @@ def test_new_targets_are_used_at_once_when_all_known_servers_failed() -> None:
             targets.targets = [two.target]
             one.stop()
             _predict(client)
-            assert (predicted(one), predicted(two)) == (1, 1)
+            assert (predict_call_count(one), predict_call_count(two)) == (1, 1)
             targets.error = OSError("the job is away")
             _predict(client)
-            assert predicted(two) == 2
+            assert predict_call_count(two) == 2
 
 
 def test_call_waits_for_target_discovery_until_its_deadline() -> None:
@@ -283,7 +283,7 @@ def test_call_waits_for_target_discovery_until_its_deadline() -> None:
             one.stop()
             _predict(client)
             assert next(away, None) is None
-            assert predicted(two) == 1
+            assert predict_call_count(two) == 1
 
 
 def test_server_removed_from_the_targets_finishes_its_calls() -> None:
@@ -295,7 +295,7 @@ def test_server_removed_from_the_targets_finishes_its_calls() -> None:
             with Load(client) as load:
                 for _ in range(12):
                     targets.targets = rng.sample([one.target, two.target], rng.randrange(1, 3))
-                    targets.wait_asked()
+                    targets.wait_until_requested()
                     load.wait_for(20)
             assert load.errors == []
 

@@ -7,8 +7,15 @@ import re
 
 import pytest
 
-from tests.ports import free_port, rejecting
-from tests.serving.world import CONTEXT, DEADLINE_S, block, make_world, predicted, wait_until_used
+from tests.ports import free_port, refusing_address
+from tests.serving.world import (
+    CONTEXT,
+    DEADLINE_S,
+    block,
+    make_world,
+    predict_call_count,
+    wait_until_used,
+)
 from trilith.base.clock import SystemClock
 from trilith.serving.client import PredictClient
 from trilith.serving.client.predict_client import RetrySettings
@@ -26,7 +33,7 @@ def test_calls_are_distributed_round_robin() -> None:
             wait_until_used(client, one.target, two.target)
             for _ in range(6):
                 client.predict(CONTEXT, ITEMS)
-        assert (predicted(one), predicted(two)) == (3, 3)
+        assert (predict_call_count(one), predict_call_count(two)) == (3, 3)
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
@@ -34,13 +41,13 @@ def test_client_connects_directly_without_a_proxy(
     host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):
-        monkeypatch.setenv(name, f"http://{rejecting()}")
+        monkeypatch.setenv(name, f"http://{refusing_address()}")
     monkeypatch.delenv("no_proxy", raising=False)
     with make_world().server() as server:
         target = f"{host}:{server.port}"
         with PredictClient(target, timeout_s=DEADLINE_S) as client:
             client.predict(CONTEXT, ITEMS)
-        assert predicted(server) == 1
+        assert predict_call_count(server) == 1
 
 
 def test_calls_go_to_the_second_server_when_the_first_stops() -> None:
@@ -54,7 +61,7 @@ def test_calls_go_to_the_second_server_when_the_first_stops() -> None:
         one.stop()
         for _ in range(6):
             client.predict(CONTEXT, ITEMS)
-        assert predicted(two) == 7
+        assert predict_call_count(two) == 7
     two.stop()
 
 
@@ -65,12 +72,12 @@ def test_server_is_skipped_until_it_has_a_model() -> None:
             wait_until_used(client, two.target)
             for _ in range(4):
                 client.predict(CONTEXT, ITEMS)
-            assert (predicted(one), predicted(two)) == (0, 4)
+            assert (predict_call_count(one), predict_call_count(two)) == (0, 4)
             late.replica.apply(block(1))
             wait_until_used(client, one.target)
             for _ in range(2):
                 client.predict(CONTEXT, ITEMS)
-        assert predicted(one) == 1
+        assert predict_call_count(one) == 1
 
 
 class CountingRandom(random.Random):
@@ -89,10 +96,10 @@ def test_retries_are_bounded_with_exponential_backoff() -> None:
     rng = CountingRandom()
     retry = RetrySettings(rounds=4, first_s=0.001, max_s=0.003)
     with (
-        PredictClient(rejecting(), timeout_s=DEADLINE_S, retry=retry, rng=rng) as client,
+        PredictClient(refusing_address(), timeout_s=DEADLINE_S, retry=retry, rng=rng) as client,
         pytest.raises(
             NoReplicaError,
-            match=rf"{re.escape(rejecting())}: cannot reach the server \(.*Connection refused",
+            match=rf"{re.escape(refusing_address())}: cannot reach the server \(.*Connection refused",
         ),
     ):
         client.predict(CONTEXT, ITEMS)
@@ -104,7 +111,7 @@ def test_retries_stop_at_the_deadline() -> None:
     retry = RetrySettings(rounds=1_000_000, first_s=0.01, max_s=0.05)
     began = clock.monotonic_s()
     with (
-        PredictClient(rejecting(), timeout_s=0.3, retry=retry) as client,
+        PredictClient(refusing_address(), timeout_s=0.3, retry=retry) as client,
         pytest.raises((NoReplicaError, PredictTimeoutError)),
     ):
         client.predict(CONTEXT, ITEMS)
@@ -113,9 +120,9 @@ def test_retries_stop_at_the_deadline() -> None:
 
 def test_client_requires_a_target_and_at_least_one_retry_round() -> None:
     with PredictClient(
-        f"{rejecting()}, {rejecting().replace('127.0.0.1', 'localhost')},"
+        f"{refusing_address()}, {refusing_address().replace('127.0.0.1', 'localhost')},"
     ) as client:
-        assert len(client._roster) == 2
+        assert len(client._servers) == 2
     with pytest.raises(ConfigError, match="no servers were given"):
         PredictClient([])
     with pytest.raises(ConfigError, match="rounds is 0"):

@@ -21,21 +21,21 @@ class Server:
         self.is_busy = is_busy
         self.requested = 0
 
-    def is_good(self) -> bool:
+    def is_healthy(self) -> bool:
         return True
 
-    def ask(self, _method: str, _request: object, _timeout_s: float) -> str:
+    def send_request(self, _method: str, _request: object, _timeout_s: float) -> str:
         self.requested += 1
         if self.is_busy:
             raise BusyError("full", "here")
         return "answer"
 
-    def request_soon(self, method: str, request: object, timeout_s: float) -> Future[str]:
+    def begin_request(self, method: str, request: object, timeout_s: float) -> Future[str]:
         response: Future[str] = Future()
-        response.set_result(self.ask(method, request, timeout_s))
+        response.set_result(self.send_request(method, request, timeout_s))
         return response
 
-    def settle(self, call: Future[str], *, used: bool) -> None:
+    def finish_request(self, call: Future[str], *, used: bool) -> None:
         """Send no receipt."""
 
     def close(self) -> None:
@@ -55,7 +55,7 @@ def call(*servers: Server) -> int:
     ) as client:
         for _ in range(CALLS):
             with suppress(BusyError):
-                responded += client._call("Predict", None, None) == "answer"
+                responded += client._call_with_failover("Predict", None, None) == "answer"
     return responded
 
 
@@ -72,8 +72,8 @@ def test_no_call_fails_while_one_server_has_capacity() -> None:
 def test_asynchronous_responses_also_refill_the_retry_budget() -> None:
     unknown: Any = Server(is_busy=False)
     with ServiceClient("here", lambda *_: unknown, timeout_s=60.0) as client:
-        while client._budget.take():
+        while client._budget.spend():
             pass
         for _ in range(round(2 / RetryBudget.SHARE)):
-            assert client._finish(client._begin("Read", None)) == "answer"
-        assert client._budget.take()
+            assert client._finish_call(client._start_call("Read", None)) == "answer"
+        assert client._budget.spend()

@@ -32,12 +32,12 @@ from trilith.serving.exploration.policies import (
     Optimistic,
     Thompson,
     Ucb,
-    choose,
+    sample_slate,
 )
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.predict.query import Query
-from trilith.serving.replica.evidence import evidence_of
-from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.evidence import evidence_table_name
+from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.server.impressions import ImpressionSink
 from trilith.serving.server.server import PredictServer
 
@@ -57,7 +57,9 @@ SPEC = FeatureSpec((Categorical("user", "user", 1), MultiValued("tags", "tags", 
 @pytest.mark.parametrize("policy", [Optimistic(), Thompson(), Ucb(), EpsilonGreedy(0.3)])
 def test_propensities_match_empirical_choice_frequencies(policy: Policy, share) -> None:
     """The second choice as well, given the first."""
-    slates = [choose(Explore(policy, 2), LOGITS, DEVIATIONS, str(i), share) for i in range(2_000)]
+    slates = [
+        sample_slate(Explore(policy, 2), LOGITS, DEVIATIONS, str(i), share) for i in range(2_000)
+    ]
     reported = {
         tuple(slate.candidates[:k].tolist()): float(slate.propensities[k - 1])
         for slate in slates
@@ -76,7 +78,7 @@ def test_the_default_policy_follows_its_formula(n, spread) -> None:
     rng = np.random.default_rng(n)
     for request in range(20):
         logits, deviations = rng.integers(40, 43, n) * 1.0, spread * rng.random(n)
-        slate, left = choose(Explore(places=4), logits, deviations, str(request)), [*range(n)]
+        slate, left = sample_slate(Explore(places=4), logits, deviations, str(request)), [*range(n)]
         for candidate, propensity in zip(slate.candidates, slate.propensities, strict=True):
             bounds = (logits + policies.DEVIATIONS * deviations)[left]
             temperature = max(policies.TEMPERATURE * deviations[left][bounds.argmax()], 1e-6)
@@ -92,7 +94,8 @@ def test_the_default_policy_follows_its_formula(n, spread) -> None:
 def test_the_random_share_is_independent_of_other_hashes(seed) -> None:
     ids = [str(i) for i in range(4_000) if xxhash.xxh3_64_intdigest(b"%d" % i, seed) < 1 << 62]
     are_random = [
-        choose(Explore(), LOGITS, DEVIATIONS, request_id, 0.25).is_random for request_id in ids
+        sample_slate(Explore(), LOGITS, DEVIATIONS, request_id, 0.25).is_random
+        for request_id in ids
     ]
     assert np.mean(are_random) == pytest.approx(0.25, abs=0.05)
 
@@ -101,7 +104,7 @@ def test_the_random_share_is_independent_of_other_hashes(seed) -> None:
 def test_slate_has_no_duplicates_and_is_deterministic_per_request(policy: Policy) -> None:
     for places in (1, 3, 9):
         slate, again = (
-            choose(Explore(policy, places), LOGITS, DEVIATIONS, "request 7") for _ in range(2)
+            sample_slate(Explore(policy, places), LOGITS, DEVIATIONS, "request 7") for _ in range(2)
         )
         assert len(set(slate.candidates.tolist())) == len(slate.candidates) == min(places, 5)
         assert slate.candidates.tolist() == again.candidates.tolist()
@@ -118,13 +121,13 @@ def test_slate_has_no_duplicates_and_is_deterministic_per_request(policy: Policy
 def test_request_id_gives_the_same_slate_as_in_earlier_releases(
     policy, candidates, propensities
 ) -> None:
-    slate = choose(Explore(policy, 5), LOGITS, DEVIATIONS, "request 7")
+    slate = sample_slate(Explore(policy, 5), LOGITS, DEVIATIONS, "request 7")
     assert slate.candidates.tolist() == candidates
     assert slate.propensities == pytest.approx(propensities, rel=1e-4)
 
 
 def test_confidence_bounds_favor_uncertain_items() -> None:
-    slate = choose(Explore(Ucb(2.0), 2), LOGITS, DEVIATIONS, "")
+    slate = sample_slate(Explore(Ucb(2.0), 2), LOGITS, DEVIATIONS, "")
     assert slate.candidates.tolist() == [2, 0]
     assert slate.propensities.tolist() == [1.0, 1.0]
     assert slate.greedy.tolist() == [False, False]
@@ -155,7 +158,7 @@ def shard_of(optimizer: Optimizer) -> Shard:
     return Shard(ShardSpec("clicks", (table,), (DenseSpec("linear", (1,), Sgd()),)))
 
 
-def teach(shard: Shard, wanted: U64, times: int) -> None:
+def push_gradients(shard: Shard, wanted: U64, times: int) -> None:
     """Gradients of 0.5, so many times each."""
     begin = shard.positions().get("p", 0)
     for offset in range(begin, begin + times):
@@ -171,28 +174,28 @@ def teach(shard: Shard, wanted: U64, times: int) -> None:
 def test_replicas_receive_the_accumulated_evidence_of_each_row(optimizer: Optimizer) -> None:
     """By blocks, and by a base."""
     shard = shard_of(optimizer)
-    first = replica_of([shard.spec], ManualClock(0))
-    teach(shard, fids(1, 2), 1)
+    first = build_replica([shard.spec], ManualClock(0))
+    push_gradients(shard, fids(1, 2), 1)
     blocks = [shard.seal(0)]
-    teach(shard, fids(2), 7)
+    push_gradients(shard, fids(2), 7)
     blocks.append(shard.seal(0))
     for block in blocks:
         first.apply(block)
-    other = replica_of([shard.spec], ManualClock(0))
+    other = build_replica([shard.spec], ManualClock(0))
     other.apply(shard.export(0))
-    merged = replica_of([shard.spec], ManualClock(0))
+    merged = build_replica([shard.spec], ManualClock(0))
     merged.apply(merge_blocks(blocks))
     for replica in (first, other, merged):
-        found = replica.read({evidence_of("embedding"): fids(1, 2, 3)})
+        found = replica.read({evidence_table_name("embedding"): fids(1, 2, 3)})
         # A quarter an example: the square of its gradient.
         np.testing.assert_allclose(
-            found.rows[evidence_of("embedding")][:, 0], [0.25, 2.0, 0.0], rtol=1e-4
+            found.rows[evidence_table_name("embedding")][:, 0], [0.25, 2.0, 0.0], rtol=1e-4
         )
         assert replica.stats().rows == 2
 
 
 def predictor_of(shard: Shard) -> Predictor:
-    replica = replica_of([shard.spec], ManualClock(0))
+    replica = build_replica([shard.spec], ManualClock(0))
     replica.apply(shard.seal(0))
     return Predictor(
         SPEC, lambda: build_model("logistic", SPEC.layout, {}), replica, ManualClock(0)
@@ -207,7 +210,7 @@ def query(*tags: list[int], user: int = 1) -> Query:
 def test_prediction_uncertainty_falls_with_more_evidence() -> None:
     """Log-odds vary by 2 before anything is known, half of it for each feature; a mean of values by less."""
     shard = shard_of(Kalman(fields=2, redundancy=0.0, forgetting=0.0))
-    teach(shard, np.concatenate([fids(1), fids(5, slot=2)]), 12)
+    push_gradients(shard, np.concatenate([fids(1), fids(5, slot=2)]), 12)
     predictor = predictor_of(shard)
     found = predictor.explore(query([5], [6], [5, 6], []), Explore(Ucb(1.0), 4), "")
     known = 1 / (1 + 12 / 4)
@@ -246,7 +249,7 @@ def test_without_evidence_only_epsilon_greedy_explores() -> None:
 @pytest.mark.system
 def test_impressions_record_the_chosen_items_and_their_propensities() -> None:
     shard = shard_of(Kalman(fields=2))
-    teach(shard, fids(1), 3)
+    push_gradients(shard, fids(1), 3)
     written = list[pa.RecordBatch]()
     sink = ImpressionSink(ImpressionSettings(top=1), written.append)
     tags: list[dict[str, Any]] = [{"tags": [tag]} for tag in range(6)]

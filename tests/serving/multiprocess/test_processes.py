@@ -15,10 +15,10 @@ from trilith.base.clock import ManualClock
 from trilith.base.process_channel import ProcessChannel
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.serving.config import ServingConfig
-from trilith.serving.multiprocess.early_fork import fork_early, take_forked
+from trilith.serving.multiprocess.early_fork import fork_early, take_fork_server
 from trilith.serving.multiprocess.merged_metrics import MergedMetrics
 from trilith.serving.multiprocess.process_pool import MultiprocessServer
-from trilith.serving.multiprocess.shared_model import AttachedRows, shared
+from trilith.serving.multiprocess.shared_model import AttachedRows, describe_shared_shards
 from trilith.serving.multiprocess.shared_port import SharedPort, is_served
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_store import ServingTable, TableStores
@@ -39,12 +39,12 @@ def test_message_carries_arrays_and_file_descriptors() -> None:
     received["numbers"][0] = 7  # seen by the receiver alone
     os.write(file, b"x")
     assert os.read(read, 1) == b"x"
-    ours.end()
+    ours.shutdown()
     with pytest.raises(EOFError):
         theirs.receive()
     with pytest.raises(OSError, match="pipe"):
         theirs.send(1)
-    theirs.end()
+    theirs.shutdown()
     for descriptor in (read, write, file):
         os.close(descriptor)
 
@@ -56,7 +56,7 @@ def test_unresponsive_process_is_killed_after_the_configured_timeout(hang_timeou
     server = MagicMock(config=config, _clock=clock, _least_hung_s=0.0)
     server._instances = [MagicMock(process=process)]
     server._changed.wait_for = lambda _, seconds: process.kill.called or clock.advance_s(seconds)
-    MultiprocessServer._end_hung(server)
+    MultiprocessServer._kill_hung_processes(server)
     assert clock.monotonic_s() - began_s == pytest.approx(hang_timeout_s, abs=0.5)
 
 
@@ -68,7 +68,7 @@ def test_slow_receiver_does_not_block_the_sender() -> None:
             sent += 1
             assert sent < 10_000
         assert ProcessChannel(end).receive() == (0, [])
-    ours.end()
+    ours.shutdown()
 
 
 @pytest.mark.system
@@ -79,7 +79,7 @@ def test_process_with_running_threads_is_not_forked() -> None:
     thread.start()
     try:
         assert not fork_early()
-        assert take_forked() is None
+        assert take_fork_server() is None
     finally:
         over.set()
         thread.join()
@@ -91,7 +91,7 @@ def test_a_port_is_shared_by_the_processes_of_one_replica_only() -> None:
     with pytest.raises(PortUnavailableError, match="another replica"):
         SharedPort("127.0.0.1", first.port)
     assert not is_served("127.0.0.1", first.port)
-    first.announce()
+    first.mark_ready()
     assert is_served("127.0.0.1", first.port)
     # As while its process dies: its own children do not take it for its successor.
     assert not is_served("127.0.0.1", first.port, not_by=os.getpid())
@@ -104,10 +104,10 @@ def test_attached_rows_match_the_replica_and_reflect_its_updates() -> None:
     stores = {TABLE: TableStores(ServingTable(TABLE_SPEC, 7), shared=True)}
     replica = Replica(MODEL, stores, ManualClock())
     sets: list[ShardSet] = []
-    replica.when_changed(sets.append)
+    replica.set_change_listener(sets.append)
     replica.apply(block(1))
     there = AttachedRows()
-    reported, files = shared(sets[-1])
+    reported, files = describe_shared_shards(sets[-1])
     attached = there.shard_set(reported, files)
     fids = fids_of(60)
 
@@ -121,12 +121,12 @@ def test_attached_rows_match_the_replica_and_reflect_its_updates() -> None:
     replica.apply(block(2))
     assert_equal()
     # An ordinary block needs no new memory, a base does.
-    reported, _ = shared(sets[-1])
+    reported, _ = describe_shared_shards(sets[-1])
     attached = there.shard_set(reported, {})
     assert attached.shards[0] is not None
     assert attached.shards[0].version.epoch == 2
     replica.apply(block(3, base=True))
-    reported, files = shared(sets[-1])
+    reported, files = describe_shared_shards(sets[-1])
     attached = there.shard_set(reported, files)
     assert_equal()
 
@@ -138,9 +138,9 @@ def test_per_process_counters_are_summed_and_survive_process_exit() -> None:
     for number, server in enumerate(servers):
         server.observe_call("Predict", "OK", 0.003)
         server.observe_prediction(10, {"rows": 2})
-        merged.count(number, list(server.registry.collect()))
-    merged.end(1)
-    merged.count(1, list(servers[1].registry.collect()))
+        merged.update_process(number, list(server.registry.collect()))
+    merged.retire_process(1)
+    merged.update_process(1, list(servers[1].registry.collect()))
 
     def value(name: str, **labels: str) -> float | None:
         return merged.registry.get_sample_value(name, labels)

@@ -4,9 +4,9 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.canonical import as_string
 from trilith.model.features import Categorical, FeatureSpec
-from trilith.serving.predict.cells import WireRequest, columns_of
+from trilith.serving.predict.cells import WireRequest, cells_to_columns
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.requests import named_request
 
@@ -36,14 +36,14 @@ def test_columns_hold_the_values_sent(sent, rng):
     assert all(isinstance(request, WireRequest) for request in parsed)
     shown = [(number, at) for number, request in enumerate(sent) for at in range(len(request[1]))]
     rng.shuffle(shown)
-    columns = columns_of(parsed, *np.array(shown).T)
+    columns = cells_to_columns(parsed, *np.array(shown).T)
     for name in NAMES:
         expected = [(sent[number][0] | sent[number][1][at]).get(name) for number, at in shown]
         kinds = {type(value) for value in expected if value is not None}
         assert (name in columns) == bool(kinds)
         if kinds:
             columns[name].validate(full=True)
-            expected = [text_of(value) for value in expected] if len(kinds) > 1 else expected
+            expected = [as_string(value) for value in expected] if len(kinds) > 1 else expected
             assert columns[name].to_pylist() == expected
 
 

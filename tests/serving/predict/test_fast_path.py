@@ -72,20 +72,20 @@ class Ways:
     reader: FastPathReader
     predictor: Predictor
 
-    def directly(self, body: bytes) -> Prediction | None:
+    def predict_fast_path(self, body: bytes) -> Prediction | None:
         request = self.reader.decode(body)
         if not isinstance(request, WireRequest):
             return None
         event_ts_us = NOW_US if request.event_ts_us is None else request.event_ts_us
-        features = self.reader.features(request, event_ts_us)
+        features = self.reader.extract_features(request, event_ts_us)
         return None if features is None else self.predictor.predict_features(features)
 
-    def ordinarily(self, body: bytes) -> Prediction:
+    def predict_standard_path(self, body: bytes) -> Prediction:
         rules = QueryRules(self.predictor.fields, 100)
         return self.predictor.predict(read_query(pb.PredictRequest.FromString(body), rules, NOW_US))
 
 
-def _ways(kind: str) -> Ways:
+def _make_paths(kind: str) -> Ways:
     def make_model() -> Model:
         return pipeline_of(build_model(kind, SPEC.layout, MODELS[kind]), SPEC.layout, None)
 
@@ -110,7 +110,7 @@ def _ways(kind: str) -> Ways:
     return Ways(FastPathReader(SPEC, 100, 100_000), Predictor(SPEC, make_model, replica, clock))
 
 
-WAYS = {kind: _ways(kind) for kind in MODELS}
+WAYS = {kind: _make_paths(kind) for kind in MODELS}
 
 _INTS = st.integers(-(1 << 63), (1 << 63) - 1) | st.integers(0, 20)
 _TEXTS = st.text(max_size=20) | st.sampled_from(["12", "-7", "012", "12.0", "true", "NaN", "é" * 9])
@@ -133,7 +133,7 @@ def test_fast_and_general_paths_give_the_same_predictions(
         candidates = [{name: column[i] for name, column in columns.items()} for i in range(3)]
         request = named_request(context, candidates)
     body = request.SerializeToString()
-    found, expected = WAYS[kind].directly(body), WAYS[kind].ordinarily(body)
+    found, expected = WAYS[kind].predict_fast_path(body), WAYS[kind].predict_standard_path(body)
     assert found is not None
     np.testing.assert_allclose(found.probabilities, expected.probabilities, rtol=2e-4, atol=1e-6)
     assert found.unknown_fids == expected.unknown_fids
@@ -167,16 +167,16 @@ def test_fast_path_agrees_with_protobuf_on_corrupted_bytes(data: st.DataObject) 
             return
     ways = WAYS["logistic"]
     try:
-        found = ways.directly(bytes(body))
+        found = ways.predict_fast_path(bytes(body))
     except DecodeError:
         return
     if found is not None:
         parsed = ways.reader.decode(bytes(body))
         assert isinstance(parsed, WireRequest)
-        message = parsed.message()
+        message = parsed.to_protobuf()
         assert parsed.places == message.places
         assert parsed.explore == (message.explore if message.HasField("explore") else None)
-        expected = ways.ordinarily(bytes(body))
+        expected = ways.predict_standard_path(bytes(body))
         np.testing.assert_allclose(found.probabilities, expected.probabilities, rtol=2e-4)
         assert found.unknown_fids == expected.unknown_fids
 
@@ -197,6 +197,6 @@ def test_invalid_request_falls_back_to_the_general_path_for_its_error(
     request_: pb.PredictRequest,
 ) -> None:
     body = request_.SerializeToString()
-    assert WAYS["fm"].directly(body) is None
+    assert WAYS["fm"].predict_fast_path(body) is None
     with pytest.raises(BadRequestError):
-        WAYS["fm"].ordinarily(body)
+        WAYS["fm"].predict_standard_path(body)

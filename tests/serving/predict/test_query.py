@@ -11,7 +11,7 @@ import pytest
 from google.protobuf import json_format
 
 from tests.serving.world import NOW_US, SPEC
-from trilith.model.fids import fid
+from trilith.model.fids import make_fid
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.predict.inputs import input_fields
@@ -91,7 +91,11 @@ def test_packed_request_is_equivalent_to_a_named_request() -> None:
 
 
 def test_strings_in_a_list_are_split_like_a_single_string() -> None:
-    expected = [[fid(5, "red"), fid(5, "shoes")], [fid(5, "blue"), fid(5, "hat")], []]
+    expected = [
+        [make_fid(5, "red"), make_fid(5, "shoes")],
+        [make_fid(5, "blue"), make_fid(5, "hat")],
+        [],
+    ]
     titles = [["red", "shoes"], "blue hat", None]
     for request in (
         packed_request(_OK, {"title": titles}),
@@ -102,14 +106,14 @@ def test_strings_in_a_list_are_split_like_a_single_string() -> None:
 
 def test_a_single_value_of_a_multi_valued_feature_is_a_list_of_one() -> None:
     request = named_request({"position": 1}, [{"tags": "a"}, {}, {"tags": "b"}])
-    assert _fids(request, "tags") == [[fid(4, "a")], [], [fid(4, "b")]]
+    assert _fids(request, "tags") == [[make_fid(4, "a")], [], [make_fid(4, "b")]]
     packed = packed_request({"position": 1}, {"tags": np.array([3, 4])})
-    assert _fids(packed, "tags") == [[fid(4, 3)], [fid(4, 4)]]
+    assert _fids(packed, "tags") == [[make_fid(4, 3)], [make_fid(4, 4)]]
 
 
 def test_feature_accepts_values_of_mixed_types() -> None:
     mixed: list[Any] = [1, "x", 12.0, True, None, 2**64, ["7"], date(2024, 1, 3)]
-    expected = [[fid(3, v)] for v in (1, "x", 12, "true", None, str(2**64), 7, "2024-01-03")]
+    expected = [[make_fid(3, v)] for v in (1, "x", 12, "true", None, str(2**64), 7, "2024-01-03")]
     assert _fids(packed_request(_OK, {"item_id": mixed[:3]}), "item") == expected[:3]
     rules = QueryRules(RULES.fields, 10)
     for request in (
@@ -124,7 +128,7 @@ def test_feature_accepts_values_of_mixed_types() -> None:
 
 def test_feature_missing_from_all_candidates_may_be_an_empty_column() -> None:
     packed = packed_request({"position": 1}, {"item_id": [1, 2], "price": [None, None]})
-    assert _fids(packed, "price_bucket") == [[fid(6, None)]] * 2
+    assert _fids(packed, "price_bucket") == [[make_fid(6, None)]] * 2
 
 
 _OK = {"position": 1}

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from trilith.base.rpc.http_calls import decoded_json
+from trilith.base.rpc.http_calls import decode_json_body
 from trilith.cli.app import app
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError
-from trilith.serving.recommend.messages import recommend_request, recommendation_of
+from trilith.serving.recommend.messages import decode_recommendation, recommend_request
 from trilith.serving.server import json_messages as plain
 from trilith.serving.server.http_api import _recommend_message
 
@@ -19,7 +19,7 @@ from trilith.serving.server.http_api import _recommend_message
 def test_caps_and_pages_are_sent_and_received():
     request = recommend_request(None, 3, None, None, max_per={"author": np.int64(2)}, page="abc")
     assert request == pb.RecommendRequest(k=3, max_per={"author": 2}, page="abc")
-    assert recommendation_of(pb.RecommendResponse(next_page="def")).next_page == "def"
+    assert decode_recommendation(pb.RecommendResponse(next_page="def")).next_page == "def"
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ def test_caps_and_pages_are_sent_and_received():
 )
 def test_both_http_routes_accept_caps_and_pages(kind, own):
     body = json.dumps({"maxPer": {"Author": "2"}, "page": "abc", **own}).encode()
-    request = _recommend_message(decoded_json(msgspec.json.Decoder(kind), body))
+    request = _recommend_message(decode_json_body(msgspec.json.Decoder(kind), body))
     assert (dict(request.max_per), request.page) == ({"Author": 2}, "abc")
 
 

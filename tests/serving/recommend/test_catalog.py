@@ -36,7 +36,7 @@ def test_top_k_matches_a_full_sort_after_any_inserts_and_removals(dim) -> None:
         )
         assert (
             items.fids[
-                items.best(taste, k, items.is_there & (items.attributes["odd"] > 0))
+                items.top_k(taste, k, items.is_there & (items.attributes["odd"] > 0))
             ].tolist()
             == expected[:k]
         )
@@ -64,7 +64,7 @@ def test_ivf_index_keeps_high_recall_after_all_vectors_change() -> None:
     assert (
         np.mean(
             [
-                np.isin(items.best(taste, 20, items.is_there), groups.best(taste, 40))
+                np.isin(items.top_k(taste, 20, items.is_there), groups.top_k(taste, 40))
                 for taste in tastes
             ]
         )
@@ -85,10 +85,10 @@ def test_slot_changes_list_the_written_rows() -> None:
         store.upsert(fids, np.ones((50, 1), np.float32), np.zeros(50, np.uint32))
         store.remove(fids[:5])
         found, written = (
-            {*changes.since_last().tolist()},
+            {*changes.take_changed_fids().tolist()},
             {fid for fid in fids[5:].tolist() if fid >> 48 == 1},
         )
         assert found >= written
-        assert not len(changes.since_last())
+        assert not len(changes.take_changed_fids())
         exact += found == written
     assert exact > 35, "all but where the index grew"

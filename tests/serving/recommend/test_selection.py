@@ -8,7 +8,7 @@ import pytest
 import trilith
 from trilith.job.errors import JobFileError
 from trilith.serving.errors import BadRequestError
-from trilith.serving.recommend.pages import earlier_items, page_token
+from trilith.serving.recommend.pages import decode_page_token, encode_page_token
 
 ITEMS = 300
 KINDS = {
@@ -169,10 +169,10 @@ def test_selection_rules_require_a_user_feature():
 
 def test_page_token_encodes_its_items_and_is_validated():
     items = np.array([0, 7, (1 << 48) - 1])
-    token = page_token(items)
-    assert earlier_items(token, 3).tolist() == items.tolist()
+    token = encode_page_token(items)
+    assert decode_page_token(token, 3).tolist() == items.tolist()
     for wrong in (token[:-8], token[:-1], "2", "ü"):
         with pytest.raises(BadRequestError, match="not a page token"):
-            earlier_items(wrong, 3)
+            decode_page_token(wrong, 3)
     with pytest.raises(BadRequestError, match="limit is 2"):
-        earlier_items(token, 2)
+        decode_page_token(token, 2)

@@ -19,7 +19,7 @@ from trilith.serving.replica.encoding import Encoding
 from trilith.serving.replica.follower import replica_status
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion, StalenessWindow
 from trilith.serving.replica.replica import Replica
-from trilith.serving.replica.row_memory import lines_for, most_used
+from trilith.serving.replica.row_memory import lines_for_rows, max_index_entries
 from trilith.serving.replica.row_store import RowChanges, ServingTable, TableStore, TableStores
 from trilith.serving.replica.shard_tables import ShardTables
 from trilith.serving.server.metrics import ServingMetrics
@@ -35,7 +35,7 @@ def write(store, ids, value=1.0, last_seen_s=0):
 def test_only_new_incremental_updates_count_as_synced_and_as_stale():
     clock = ManualClock(10_000_000)
     replica, changes = Replica(MODEL, {TABLE: DictStore}, clock), []
-    replica.when_changed(changes.append)
+    replica.set_change_listener(changes.append)
     status = replica_status("here", replica, None, "no leader")
     assert (status.rows, status.newest_event_ts_us, status.last_error) == (0, None, "no leader")
     assert replica.apply(block(1, {1: 1.0}, base=True, ingest_us=0))
@@ -49,7 +49,7 @@ def test_only_new_incremental_updates_count_as_synced_and_as_stale():
     assert replica.synced.size_bytes == 2 * size_bytes > 0
     assert (stats.staleness.blocks, replica.staleness_by_shard()) == (1, {0: 2.5})
     assert replica_status("here", replica, None).newest_event_ts_us == 3_000_000
-    replica.when_changed(changes.append)
+    replica.set_change_listener(changes.append)
     assert len(changes) == 4
 
 
@@ -104,7 +104,7 @@ def test_model_age_is_that_of_its_oldest_shard_and_never_negative():
 )
 def test_weights_trained_on_historical_data_are_aged_by_event_time(partition, sealed_us):
     update = replace(block(1, sealed_us=9_000_000), positions={partition: 1})
-    assert ShardVersion.of(update).sealed_us == sealed_us
+    assert ShardVersion.from_block(update).sealed_us == sealed_us
 
 
 def test_staleness_percentiles_cover_the_latest_updates():
@@ -114,7 +114,7 @@ def test_staleness_percentiles_cover_the_latest_updates():
         window.record(seconds)
     summary = window.summary()
     assert (summary.blocks, summary.p50_s, summary.p99_s, summary.max_s) == (102, 50, 99, 100)
-    assert window.by_shard() == {0: 100}
+    assert window.staleness_by_shard() == {0: 100}
 
 
 def test_staleness_percentiles_are_interpolated_and_follow_each_update():
@@ -134,7 +134,7 @@ def test_request_counts_read_the_latencies_only_after_new_requests():
     for calls in (1, 2):
         metrics.observe_call("Predict", "OK", 0.25)
         for _ in range(2):
-            counts = metrics.requests()
+            counts = metrics.request_counts()
             assert (counts.calls, sum(counts.by_latency), counts.total_s) == (
                 calls,
                 calls,
@@ -148,7 +148,7 @@ def test_request_counts_read_the_latencies_only_after_new_requests():
     [("float32", [1, 2, 3, 6, 7]), ("float16", [1, 1, 2, 3, 4]), ("int8", [1, 1, 2, 2, 3])],
 )
 def test_a_row_takes_no_more_words_than_its_weights_need(encoding, words):
-    assert [Encoding(encoding).words(width) for width in (1, 2, 3, 6, 7)] == words
+    assert [Encoding(encoding).word_count(width) for width in (1, 2, 3, 6, 7)] == words
 
 
 def test_row_memory_covers_its_id_weights_and_index_share():
@@ -158,7 +158,11 @@ def test_row_memory_covers_its_id_weights_and_index_share():
         8 + 4 + 8 + 12,
     ]
     for rows in range(12, 200):
-        assert most_used(lines_for(rows) - 1) <= rows < most_used(lines_for(rows))
+        assert (
+            max_index_entries(lines_for_rows(rows) - 1)
+            <= rows
+            < max_index_entries(lines_for_rows(rows))
+        )
 
 
 def test_stochastic_rounding_depends_on_id_time_and_column():
@@ -219,8 +223,8 @@ def test_changed_rows_are_listed_once_and_index_growth_lists_all_rows():
     store = TableStore(SPEC, seed=0)
     changes = RowChanges(store, slot=0)
     write(store, [1, 2, 1 << 48])
-    assert [sorted(changes.since_last().tolist()) for _ in range(3)] == [[1, 2], [], []]
+    assert [sorted(changes.take_changed_fids().tolist()) for _ in range(3)] == [[1, 2], [], []]
     write(store, [2], 5.0)
-    assert [changes.since_last().tolist() for _ in range(2)] == [[2], []]
+    assert [changes.take_changed_fids().tolist() for _ in range(2)] == [[2], []]
     write(store, range(3, 200))
-    assert sorted(changes.since_last().tolist()) == list(range(1, 200))
+    assert sorted(changes.take_changed_fids().tolist()) == list(range(1, 200))

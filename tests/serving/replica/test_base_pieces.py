@@ -13,8 +13,8 @@ from trilith.base.errors import BlockGapError, NotLeadingError
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
 from trilith.ps.server.standby_bootstrap import StandbyBootstrap
 from trilith.ps.shard.shard import Shard
-from trilith.serving.multiprocess.shared_model import AttachedRows, shared
-from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.multiprocess.shared_model import AttachedRows, describe_shared_shards
+from trilith.serving.replica.served_blocks import build_replica
 
 
 def trained(shards, steps=10):
@@ -27,7 +27,7 @@ def bases(job):
     return [[shard.export(0)] for shard in job.shards]
 
 
-def leading(shard):
+def make_leader(shard):
     leader = ConcurrentShard("leader", shard, 1, ShardServerLimits(log_blocks=2))
     leader.lead(2, 0, None)
     leader.seal(None, 0)
@@ -42,7 +42,7 @@ def test_standby_matches_a_leader_that_trained_and_evicted_between_chunks(monkey
     shard, rng = Shard(spec), np.random.default_rng(seed)
     for step in range(10):
         push([shard], step)
-    leader = leading(shard)
+    leader = make_leader(shard)
     assert (
         max(len(delta.fids) for p in leader.base(ManualClock()) for delta in p.tables.values()) < 30
     )
@@ -64,7 +64,7 @@ def test_standby_matches_a_leader_that_trained_and_evicted_between_chunks(monkey
 
 
 def test_a_transfer_fails_if_it_would_miss_changes():
-    leader = leading(trained(1).shards[0])
+    leader = make_leader(trained(1).shards[0])
     slow, outdated = leader.base(ManualClock()), leader.base(ManualClock())
     next(slow)
     for _ in range(3):
@@ -79,11 +79,11 @@ def test_a_transfer_fails_if_it_would_miss_changes():
 
 def test_the_old_shard_serves_until_a_restarted_stream_has_ended():
     old, abandoned, new = trained(1, 5), trained(1, 30), trained(1, 2)
-    replica = replica_of(specs(1), ManualClock())
+    replica = build_replica(specs(1), ManualClock())
     replica.reshard(bases(old))
 
     def pieces():
-        for piece in (*bases(abandoned)[0], *leading(new.shards[0]).base(ManualClock())):
+        for piece in (*bases(abandoned)[0], *make_leader(new.shards[0]).base(ManualClock())):
             yield piece
             assert_equal(replica, old)
 
@@ -93,27 +93,29 @@ def test_the_old_shard_serves_until_a_restarted_stream_has_ended():
 
 def test_reshard_frees_old_shards_early_and_serves_all_rows_if_interrupted():
     job, rows = trained(2), AttachedRows()
-    replica, child = (replica_of(specs(2), ManualClock(), shared=True) for _ in range(2))
-    replica.when_changed(lambda shards: child.switch(rows.shard_set(*shared(shards))))
+    replica, child = (build_replica(specs(2), ManualClock(), shared=True) for _ in range(2))
+    replica.set_change_listener(
+        lambda shards: child.switch(rows.shard_set(*describe_shared_shards(shards)))
+    )
     replica.reshard(bases(job))
     old = [weakref.ref(reader.memory) for reader in replica.readers("factors")]
-    loading = replica.load(bases(trained(3)), replica.stores)
+    loading = replica.load(bases(trained(3)), replica.store_factories)
     for is_freed in ([False, False], [True, False]):
         replica.switch(next(loading))
         assert [ref() is None for ref in old] == is_freed
-        assert not any(map(replica.follows, (2, 3)))
+        assert not any(map(replica.has_shard_count, (2, 3)))
         assert_equal(child, job)
     for count in (5, 2, 1):
-        for shards in replica.load(bases(trained(count)), replica.stores):
+        for shards in replica.load(bases(trained(count)), replica.store_factories):
             replica.switch(shards)
             assert_equal(replica, job)
             assert_equal(child, job)
-        assert replica.follows(count)
+        assert replica.has_shard_count(count)
 
 
 def test_a_starting_replica_reports_the_rows_read_so_far():
-    [shard], replica, seen = trained(1).shards, replica_of(specs(1), ManualClock()), []
-    pieces = leading(shard).base(ManualClock())
+    [shard], replica, seen = trained(1).shards, build_replica(specs(1), ManualClock()), []
+    pieces = make_leader(shard).base(ManualClock())
     replica.apply_base(0, (seen.append(replica.stats().rows) or piece for piece in pieces))
     factors, linear = (len(shard.table(name)) for name in ("factors", "linear"))
     assert seen == [0, 0, factors, factors + linear]

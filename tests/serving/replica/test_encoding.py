@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 ENCODINGS: tuple[ServedAs, ...] = ("float32", "float16", "int8", "q2.13")
 
 
-def served(weights: F32, served_as: ServedAs, seen_s: int = 0) -> F32:
+def served_weights(weights: F32, served_as: ServedAs, seen_s: int = 0) -> F32:
     """What is read of rows with these weights."""
     spec = TableSpec("rows", weights.shape[1], Sgd(), capacity_rows=len(weights))
     store = TableStore(replace(spec, served_as=served_as), seed=0)
@@ -34,38 +34,38 @@ def served(weights: F32, served_as: ServedAs, seen_s: int = 0) -> F32:
 def test_quantization_error_is_at_most_one_step(width: int) -> None:
     weights = np.random.default_rng(1).normal(size=(500, width)).astype(np.float32)
     weights[0] = 0
-    np.testing.assert_array_equal(served(weights, "float32"), weights)
+    np.testing.assert_array_equal(served_weights(weights, "float32"), weights)
     np.testing.assert_array_equal(
-        served(weights, "float16"), weights.astype(np.float16).astype(np.float32)
+        served_weights(weights, "float16"), weights.astype(np.float16).astype(np.float32)
     )
     largest = np.abs(weights).max(axis=1, keepdims=True)
-    assert (np.abs(served(weights, "int8") - weights) <= largest / 250).all()
+    assert (np.abs(served_weights(weights, "int8") - weights) <= largest / 250).all()
     small = np.clip(weights, -3.9, 3.9)
-    assert (np.abs(served(small, "q2.13") - small) < 2.0**-13).all()
+    assert (np.abs(served_weights(small, "q2.13") - small) < 2.0**-13).all()
 
 
 def test_stochastic_rounding_is_unbiased() -> None:
     weights = np.full((20_000, 1), 0.3 * 2.0**-13, dtype=np.float32)
-    found = served(weights, "q2.13")
+    found = served_weights(weights, "q2.13")
     assert set(np.unique(found)) == {0.0, 2.0**-13}
     # Five standard deviations of the mean of 20,000 draws.
     assert abs(found.mean() * 2.0**13 - 0.3) < 5 * np.sqrt(0.21 / 20_000)
-    np.testing.assert_array_equal(found, served(weights, "q2.13"))
-    assert (found != served(weights, "q2.13", seen_s=1)).any()
+    np.testing.assert_array_equal(found, served_weights(weights, "q2.13"))
+    assert (found != served_weights(weights, "q2.13", seen_s=1)).any()
 
 
 @pytest.mark.parametrize("served_as", ENCODINGS)
 def test_nan_weight_is_not_encoded_as_a_finite_number(served_as: ServedAs) -> None:
     weights = np.array([[1, np.nan, 2], [1, 2, 3]], dtype=np.float32)
-    found = served(weights, served_as)
+    found = served_weights(weights, served_as)
     assert np.isnan(found[0, 1])
     np.testing.assert_allclose(found[1], [1, 2, 3], atol=0.02)
 
 
 def test_out_of_range_weights_saturate() -> None:
     weights = np.array([[1e9, -1e9]], dtype=np.float32)
-    assert served(weights, "float16").tolist() == [[65_504, -65_504]]
-    assert served(weights, "q2.13").tolist() == [[32_767 / 8_192, -32_767 / 8_192]]
+    assert served_weights(weights, "float16").tolist() == [[65_504, -65_504]]
+    assert served_weights(weights, "q2.13").tolist() == [[32_767 / 8_192, -32_767 / 8_192]]
 
 
 def test_every_encoding_of_the_job_file_has_a_code() -> None:

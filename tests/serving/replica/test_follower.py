@@ -25,7 +25,7 @@ from trilith.ps.stream import Span
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 from trilith.serving.replica.follower import Follower
 from trilith.serving.replica.replica import Replica
-from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.served_blocks import build_replica
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block
@@ -201,7 +201,14 @@ def test_stop_interrupts_a_long_retry_delay() -> None:
 
 def test_retry_delay_doubles_up_to_a_limit() -> None:
     delays = RetryDelays(first_s=0.1, max_s=1.0)
-    assert [delays.after(n) for n in (1, 2, 3, 4, 5, 10_000)] == [0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
+    assert [delays.delay_after(n) for n in (1, 2, 3, 4, 5, 10_000)] == [
+        0.1,
+        0.2,
+        0.4,
+        0.8,
+        1.0,
+        1.0,
+    ]
 
 
 def _shards() -> list[Shard]:
@@ -235,7 +242,7 @@ def test_following_replica_matches_the_shards(max_blocks: int) -> None:
     shards = _shards()
     client = RoutingClient(shards)
     feed = LogFeed(shards, max_blocks)
-    replica = replica_of([shard.spec for shard in shards], ManualClock())
+    replica = build_replica([shard.spec for shard in shards], ManualClock())
     follower = Follower(replica, feed)
     for step in range(60):
         _push(client, step, rng)

@@ -13,8 +13,8 @@ from tests.conditions import until
 from tests.serving.learning import EVERY
 from tests.serving.replica_processes import (
     FakeCoordinator,
-    answers,
     assert_equal,
+    is_responding,
     running,
     wait_for,
 )
@@ -81,13 +81,13 @@ def test_readers_see_no_wrong_and_no_missing_row_during_a_reshard(leaders: Leade
         PredictClient(process.address, timeout_s=DEADLINE_S) as client,
     ):
         wait_for(process, leaders)
-        until(lambda: answers(client))
+        until(lambda: is_responding(client))
         reader = Reader(process, client)
         with reader.reading():
             for shards in (3, 1, 2, 4):
                 leaders.reshard(shards)
                 coordinator.desired = DesiredReplicaState(leaders.tell())
-                until(lambda shards=shards: process.replica.shards == shards)  # type: ignore[misc]
+                until(lambda shards=shards: process.replica.shard_count == shards)  # type: ignore[misc]
                 wait_for(process, leaders)
                 before = reader.rounds
                 until(lambda before=before: reader.rounds > before + 20)  # type: ignore[misc]
@@ -105,12 +105,12 @@ def test_reshard_switch_is_retried_until_the_leaders_are_readable(leaders: Leade
     with running(leaders, coordinator) as process:
         wait_for(process, leaders)
         leaders.reshard(3)
-        leaders.cut_off()
+        leaders.disconnect_all()
         coordinator.desired = DesiredReplicaState(leaders.tell())
         until(lambda: "cut off" in (process.hello().status.last_error or ""))
-        assert process.replica.shards == 2
+        assert process.replica.shard_count == 2
         assert process.replica.ready
-        leaders.fix()
+        leaders.reconnect_all()
         wait_for(process, leaders)
         assert_equal(process, leaders)
 
@@ -131,7 +131,7 @@ def test_half_finished_reshard_can_revert_to_the_old_shard_count(leaders: Leader
         leaders.leaders[2].reachable = False
         coordinator.desired = DesiredReplicaState(leaders.tell())
         until(lambda: "cut off" in (process.hello().status.last_error or ""))
-        assert not process.replica.follows(2)
+        assert not process.replica.has_shard_count(2)
         assert_equal(process, leaders)
         leaders.reshard(2)
         leaders.learn(2)

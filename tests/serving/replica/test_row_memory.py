@@ -15,8 +15,8 @@ from trilith.ps.optimizers import AdaGrad
 from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.serving.kernels import layout
-from trilith.serving.replica.evidence import evidence_of, evidence_table
-from trilith.serving.replica.row_memory import RowMemory, lines_for
+from trilith.serving.replica.evidence import evidence_table_name, evidence_table_spec
+from trilith.serving.replica.row_memory import RowMemory, lines_for_rows
 from trilith.serving.replica.row_store import (
     RowReader,
     ServingTable,
@@ -24,7 +24,7 @@ from trilith.serving.replica.row_store import (
     TableStores,
     shared_stores,
 )
-from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.replica.shard_tables import ShardTables
 
 
@@ -36,16 +36,16 @@ def test_index_grows_by_30_percent_or_5_after_a_snapshot_and_never_shrinks():
 
     assert lines() == 2
     write(store, range(1_000))
-    assert (lines(), store.writes) == (lines_for(1_300), 1_000)
+    assert (lines(), store.write_count) == (lines_for_rows(1_300), 1_000)
     for rows, expected in ((5, 1_300), (1_300, 1_300), (2_000, 2_100), (99_999, 10_500)):
         store.reserve_rows(rows)
-        assert (lines(), store.read(fids(*range(1_001)))[1]) == (lines_for(expected), 1)
+        assert (lines(), store.read(fids(*range(1_001)))[1]) == (lines_for_rows(expected), 1)
 
 
 def test_table_memory_fits_two_spare_rows_and_two_indexes_in_huge_pages():
     page = 2 << 20
     for rows, pages in ((page // 16 - 2, 1), (page // 16 - 1, 2)):
-        arrays = RowMemory.private(rows, 4).arrays
+        arrays = RowMemory.create_private(rows, 4).arrays
         assert (arrays.words.nbytes, arrays.entries.nbytes, arrays.header.size) == (
             pages * page,
             4 * page,
@@ -58,7 +58,7 @@ def test_table_memory_fits_two_spare_rows_and_two_indexes_in_huge_pages():
 def test_a_discarded_index_reads_as_zeros_and_the_other_is_kept(
     monkeypatch, is_shared, can_discard
 ):
-    memory = (RowMemory.shared if is_shared else RowMemory.private)(100, 4)
+    memory = (RowMemory.create_shared if is_shared else RowMemory.create_private)(100, 4)
     if not can_discard:
         monkeypatch.setattr(
             "trilith.serving.replica.row_memory.discard_pages", lambda *_, **__: False
@@ -72,30 +72,34 @@ def test_a_discarded_index_reads_as_zeros_and_the_other_is_kept(
 
 def test_another_process_reads_the_rows_in_shared_memory():
     store = TableStores(ServingTable(SPEC, 0), shared=True)()
-    attached = RowMemory.attached(
-        store.memory.fd, store.memory.capacity_rows, store.table.form.stride
+    attached = RowMemory.attach_readonly(
+        store.memory.fd, store.memory.capacity_rows, store.table.row_format.stride
     )
     write(store, [1], 3.0)
     assert RowReader(store.table, attached).read(fids(1))[0].tolist() == [[3, 3]]
     assert (attached.fd, TableStores(store.table)().memory.fd) == (None, None)
     with pytest.raises(SpecError, match="cannot map"):
-        RowMemory.attached(store.memory.fd, 10**7, 4)
+        RowMemory.attach_readonly(store.memory.fd, 10**7, 4)
 
 
 def test_evidence_is_served_beside_its_table_but_adds_no_rows():
     table = TableSpec(TABLE, 2, AdaGrad(), capacity_rows=100, serves_evidence=True)
-    replica = replica_of([ShardSpec(MODEL, (table,))], ManualClock())
+    replica = build_replica([ShardSpec(MODEL, (table,))], ManualClock())
     rows = replace(delta({1: 1.0}), state=np.full((1, table.state_width), 4, np.float32))
     replica.apply(block(1, tables={TABLE: rows}, base=True))
-    found = replica.read({evidence_of(TABLE): fids(1, 2)}).rows[evidence_of(TABLE)]
+    found = replica.read({evidence_table_name(TABLE): fids(1, 2)}).rows[evidence_table_name(TABLE)]
     assert found.tolist() == [table.optimizer.evidence(rows.state).tolist(), [0]]
-    assert (replica.stats().rows, len(replica.readers(TABLE)), shared_stores(replica.stores)) == (
+    assert (
+        replica.stats().rows,
+        len(replica.readers(TABLE)),
+        shared_stores(replica.store_factories),
+    ) == (
         1,
         1,
         {},
     )
     with pytest.raises(SpecError, match="sgd cannot estimate uncertainty"):
-        evidence_table(SPEC)
+        evidence_table_spec(SPEC)
 
 
 def test_space_is_reserved_only_for_an_empty_table_and_the_clock_is_in_seconds():

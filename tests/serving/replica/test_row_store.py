@@ -41,12 +41,12 @@ def test_a_row_is_served_until_it_expires() -> None:
     tables = ShardTables({"rows": lambda: TableStore(SPEC, seed=3)})
     first = tables.read("rows", np.arange(4, dtype=np.uint64))[0]
     tables.write("rows", rows(4, 100))
-    tables.advance(110_999_999)
+    tables.advance_clock(110_999_999)
     weights, missing = tables.read("rows", np.arange(4, dtype=np.uint64))
     assert (weights == 7).all()
     assert missing == 0
     tables.write("rows", rows(1, 111))
-    tables.advance(111_000_000)
+    tables.advance_clock(111_000_000)
     weights, missing = tables.read("rows", np.arange(4, dtype=np.uint64))
     assert weights[0].tolist() == [7, 7]
     np.testing.assert_array_equal(weights[1:], first[1:])
@@ -59,9 +59,9 @@ def test_expired_rows_can_be_read_again_after_a_rollback() -> None:
     every = np.arange(500, dtype=np.uint64)
     tables.write("rows", rows(500, 100))
     for event_ts_us in (200_000_000, 300_000_000):
-        tables.advance(event_ts_us)
+        tables.advance_clock(event_ts_us)
         assert tables.read("rows", every)[1] == 500
-    tables.advance(105_000_000)
+    tables.advance_clock(105_000_000)
     weights, missing = tables.read("rows", every)
     assert (weights == 7).all()
     assert missing == 0
@@ -81,7 +81,7 @@ ALL_FIDS = np.array(
 )
 
 
-def some_fids(draw: np.random.Generator) -> U64:
+def random_fids(draw: np.random.Generator) -> U64:
     return draw.choice(ALL_FIDS, draw.integers(1, 200), replace=False)
 
 
@@ -93,7 +93,7 @@ def test_row_store_matches_the_shard_after_any_writes_and_removals(seed: int, st
     shard = Table(MIXED, seed=5, with_state=False)
     no_state = np.empty(0, dtype=np.float32)
     for step in range(steps):
-        fids = some_fids(draw)
+        fids = random_fids(draw)
         if draw.random() < 0.6:
             weights = draw.normal(size=(fids.size, 3)).astype(np.float32)
             seen_s = draw.integers(0, 40, fids.size).astype(np.uint32)
@@ -106,7 +106,7 @@ def test_row_store_matches_the_shard_after_any_writes_and_removals(seed: int, st
         shard.set_clock(step)
         assert len(store) == len(shard)
         found, missing = store.read(ALL_FIDS)
-        expected, expected_missing = shard.pull_counted(ALL_FIDS)
+        expected, expected_missing = shard.pull_with_miss_count(ALL_FIDS)
         np.testing.assert_array_equal(found, expected)
         assert missing == expected_missing
 

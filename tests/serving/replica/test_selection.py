@@ -10,7 +10,7 @@ import pytest
 
 from tests.ps.net.leaders import Leaders
 from tests.ps.net.served import ConcurrentShard, remote, serve
-from tests.ps.pieces import whole_base
+from tests.ps.pieces import assemble_base
 from tests.ps.shards import SPEC, make_push
 from tests.ps.store.models import DENSE, TABLES, all_fids, push
 from tests.serving.learning import learn, make_specs
@@ -25,11 +25,11 @@ from trilith.ps.net.messages import TargetShard
 from trilith.ps.net.selection import Selection, SelectionCache
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, GroupLassoFtrl, Kalman, RowwiseAdaGrad
 from trilith.ps.shard.shard import Shard, ShardSpec
-from trilith.ps.state.names import name_tables
-from trilith.ps.store.rows import BucketRange, buckets_of
-from trilith.serving.replica.evidence import evidence_of
-from trilith.serving.replica.row_store import stores_of
-from trilith.serving.replica.served_blocks import replica_of, served_selection
+from trilith.ps.state.names import name_table_specs
+from trilith.ps.store.rows import BucketRange, row_buckets
+from trilith.serving.replica.evidence import evidence_table_name
+from trilith.serving.replica.row_store import make_factories
+from trilith.serving.replica.served_blocks import build_replica, served_selection
 from trilith.serving.sharded.part import NO_BUCKETS, Part
 from trilith.worker.stream.event_keys import UniqueEvents
 
@@ -46,7 +46,7 @@ HALF = Part(2, 2).buckets
 
 def served_bytes(replica: Replica) -> dict[str, object]:
     """Return everything that a prediction can read of a replica."""
-    found = replica.read({name: all_fids("factors") for name in replica.stores})
+    found = replica.read({name: all_fids("factors") for name in replica.store_factories})
     arrays = {name: array.tobytes() for name, array in {**found.rows, **found.dense}.items()}
     return {**arrays, "unknown": found.unknown, "version": found.version}
 
@@ -72,10 +72,10 @@ def test_replica_serves_identical_bytes_from_selections_and_whole_blocks(
     shard, selection = Shard(spec), served_selection([spec], buckets)
 
     def sent(block: Block) -> Block:
-        return decode_block(b"".join(SelectionCache().encoded(block, selection)))
+        return decode_block(b"".join(SelectionCache().encode_selection(block, selection)))
 
     def served(*blocks: Block) -> dict[str, object]:
-        replica = replica_of([spec], ManualClock(0), buckets=buckets)
+        replica = build_replica([spec], ManualClock(0), buckets=buckets)
         for block in blocks:
             assert replica.apply(block)
         return served_bytes(replica)
@@ -87,7 +87,7 @@ def test_replica_serves_identical_bytes_from_selections_and_whole_blocks(
     assert any(block.tables["factors"].removed.size for block in blocks)
     selected, base = [sent(block) for block in blocks], shard.export(0)
     whole = served(*blocks)
-    assert (evidence_of("factors") in whole) == explores
+    assert (evidence_table_name("factors") in whole) == explores
     assert served(*selected) == whole
     assert (
         served(*(pair[n % 2] for n, pair in enumerate(zip(blocks, selected, strict=True)))) == whole
@@ -98,22 +98,22 @@ def test_replica_serves_identical_bytes_from_selections_and_whole_blocks(
 
 def test_a_selection_has_every_table_that_a_replica_holds() -> None:
     events = UniqueEvents("event", None).table_spec()
-    spec = ShardSpec("m", (TABLES[1], events, *name_tables({1: None})))
-    assert dict(served_selection([spec]).tables) == dict.fromkeys(stores_of([spec]), ())
-    assert {table.name for table in spec.tables} - stores_of([spec]).keys() == {events.name}
+    spec = ShardSpec("m", (TABLES[1], events, *name_table_specs({1: None})))
+    assert dict(served_selection([spec]).tables) == dict.fromkeys(make_factories([spec]), ())
+    assert {table.name for table in spec.tables} - make_factories([spec]).keys() == {events.name}
 
 
 def test_selected_block_contains_only_the_selected_data() -> None:
     shard = Shard(ShardSpec("m", TABLES, DENSE))
     push([shard], 0)
     block = shard.seal(0)
-    found = Selection((("factors", ()),), HALF).of(block)
+    found = Selection((("factors", ()),), HALF).select_from(block)
     assert block.filters
     assert not found.filters
     assert [delta.state.size for delta in found.dense.values()] == [0] * len(block.dense)
     assert list(found.tables) == ["factors"]
     rows, fids = found.tables["factors"], block.tables["factors"].fids
-    np.testing.assert_array_equal(rows.fids, fids[buckets_of(fids) >= HALF.first])
+    np.testing.assert_array_equal(rows.fids, fids[row_buckets(fids) >= HALF.first])
     assert 0 < rows.fids.size < fids.size
     assert rows.state.size == 0
 
@@ -126,7 +126,7 @@ def test_equal_selections_of_the_newest_blocks_are_computed_once() -> None:
         blocks.append(shard.seal(0))
 
     def encoded(block: Block, buckets: BucketRange = HALF) -> object:
-        return cache.encoded(block, served_selection([SPEC], buckets))
+        return cache.encode_selection(block, served_selection([SPEC], buckets))
 
     first = [encoded(block) for block in blocks]
     # The second reader catches up on old blocks, which are not kept and evict nothing.
@@ -139,10 +139,10 @@ def test_equal_selections_of_the_newest_blocks_are_computed_once() -> None:
 def test_whole_block_requests_are_encoded_as_in_earlier_releases() -> None:
     read = bytes.fromhex("544e0105080000000000000000000000950001c0920000001b0f9494b640365c")
     base = bytes.fromhex("544e0106040000000000000000000000930001c0000000007bdf81b1ab562ac0")
-    assert messages.read_request(TargetShard(0, 1), Cursor(0, 0), 0) == read
-    assert messages.base_request(TargetShard(0, 1)) == base
-    assert messages.read_read_request(read) == (TargetShard(0, 1), Cursor(0, 0), 0, None)
-    assert messages.read_base_request(base) == (TargetShard(0, 1), None)
+    assert messages.encode_read_request(TargetShard(0, 1), Cursor(0, 0), 0) == read
+    assert messages.encode_base_request(TargetShard(0, 1)) == base
+    assert messages.decode_read_request(read) == (TargetShard(0, 1), Cursor(0, 0), 0, None)
+    assert messages.decode_base_request(base) == (TargetShard(0, 1), None)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ def test_whole_block_requests_are_encoded_as_in_earlier_releases() -> None:
 )
 def test_an_invalid_selection_is_rejected(selection: Selection) -> None:
     with pytest.raises(CorruptMessageError):
-        messages.read_base_request(messages.base_request(TargetShard(0, 1), selection))
+        messages.decode_base_request(messages.encode_base_request(TargetShard(0, 1), selection))
 
 
 @pytest.mark.system
@@ -169,15 +169,15 @@ def test_a_shard_sends_selections_and_whole_blocks_side_by_side() -> None:
         handle = remote(server)
         try:
             with pytest.raises(ShapeError, match=r"column 6 .* 'factors'"):
-                handle.read(block.follows, 0.0, Selection((("factors", (6,)),)))
-            (part,) = handle.read(block.follows, 0.0, selection)
-            (whole,) = handle.read(block.follows, 0.0)
-            base = whole_base(handle.base(selection))
+                handle.read(block.previous_cursor, 0.0, Selection((("factors", (6,)),)))
+            (part,) = handle.read(block.previous_cursor, 0.0, selection)
+            (whole,) = handle.read(block.previous_cursor, 0.0)
+            base = assemble_base(handle.base(selection))
         finally:
             handle.close()
     assert encode_block(whole) == encode_block(block)
-    assert encode_block(part) == encode_block(selection.of(block))
-    assert encode_block(base) == encode_block(selection.of(whole_base(data.base())))
+    assert encode_block(part) == encode_block(selection.select_from(block))
+    assert encode_block(base) == encode_block(selection.select_from(assemble_base(data.base())))
 
 
 @pytest.mark.system

@@ -31,7 +31,7 @@ class Stored:
     def __init__(self, scheduler):
         self.scheduler, self.epoch, self.error, self.polls_s, self.loads = scheduler, 1, None, [], 0
 
-    def shards(self):
+    def shard_count(self):
         self.polls_s.append(self.scheduler.monotonic_s())
         if self.error is not None:
             raise self.error
@@ -44,10 +44,10 @@ class Stored:
         return (
             None
             if beyond and beyond.epoch >= self.epoch
-            else self.bases_at(Cursor(self.epoch, 1))[0]
+            else self.snapshots_at(Cursor(self.epoch, 1))[0]
         )
 
-    def bases_at(self, at):
+    def snapshots_at(self, at):
         self.loads += 1
         return [[block(at.epoch, {1: at.epoch}, generation=1, base=True)]]
 
@@ -92,13 +92,13 @@ def test_hold_loads_its_checkpoint_once_and_applies_no_updates(scheduler, replic
     replication.catch_up()
     stored.epoch = 9
     for checkpoint, weight in ((None, 5), (Cursor(3, 1), 3), (Cursor(2, 1), 2), (Cursor(4, 1), 4)):
-        replication.turn_to(publishing=False, checkpoint=checkpoint)
+        replication.set_publishing(publishing=False, checkpoint=checkpoint)
         replication.catch_up()
         loads = stored.loads
         replication.catch_up()
         assert (served(replica), replica.held_at, replica.is_held) == (weight, checkpoint, True)
         assert stored.loads == loads
-    replication.turn_to(publishing=True, checkpoint=None)
+    replication.set_publishing(publishing=True, checkpoint=None)
     replication.catch_up()
     assert (served(replica), replica.held_at, replica.is_held) == (9, None, False)
 
@@ -137,7 +137,7 @@ def test_follower_backs_off_and_tolerates_a_leader_change_for_ten_seconds(
 ):
     stored = Stored(scheduler)
     feed = SimpleNamespace(
-        read=lambda *_, **__: stored.shards() and [], base=lambda _: stored.base(0, 1)
+        read=lambda *_, **__: stored.shard_count() and [], base=lambda _: stored.base(0, 1)
     )
     follower = Follower(replica, feed)
     assert (follower.status().running, follower.catch_up()) == (False, 1)
@@ -174,7 +174,7 @@ def test_reshard_switch_logs_its_fault_once_and_retries_until_canceled(
     stored = Stored(scheduler)
     stored.error = StoreUnavailableError("down")
     feed = SimpleNamespace(routing_table=SimpleNamespace(shards=3), close=lambda timeout_s: None)  # noqa: ARG005
-    change = Changeover(feed if from_leaders else None, stored.shards, pytest.fail)
+    change = Changeover(feed if from_leaders else None, stored.shard_count, pytest.fail)
     change.start()
     scheduler.sleep(11.5)
     change.cancel()
@@ -193,7 +193,7 @@ class Leaders:
     def __init__(self, scheduler, replica, monkeypatch, *, has_checkpoints=True):
         self.scheduler, self.feeds, self.stored = scheduler, [], Stored(scheduler)
         monkeypatch.setattr(replication_module, "LeaderFeed", self.open)
-        monkeypatch.setattr(replication_module, "stores_of", lambda *_, **__: replica.stores)
+        monkeypatch.setattr(replication_module, "make_factories", lambda *_, **__: replica.stores)
         self.replication = replication_module.LeaderReplication(
             replica, Mock(), None, None, self.stored if has_checkpoints else None
         )
@@ -207,8 +207,8 @@ class Leaders:
         self.feeds.append(feed)
         return feed
 
-    def turn_to(self, table, checkpoint=None, *, publishing=True):
-        self.replication.turn_to(table, publishing=publishing, checkpoint=checkpoint)
+    def set_routing_table(self, table, checkpoint=None, *, publishing=True):
+        self.replication.set_routing_table(table, publishing=publishing, checkpoint=checkpoint)
         self.scheduler.sleep(0.1)
 
 
@@ -216,19 +216,19 @@ def test_replica_accepts_only_newer_routing_tables_and_none_after_stopping(
     scheduler, replica, monkeypatch
 ):
     leaders = Leaders(scheduler, replica, monkeypatch)
-    leaders.turn_to(routing(9, shards=0))
+    leaders.set_routing_table(routing(9, shards=0))
     assert (leaders.feeds, leaders.replication.follower, leaders.replication.fault) == (
         [],
         None,
         None,
     )
     for version in (2, 2, 1, 3):
-        leaders.turn_to(routing(version))
+        leaders.set_routing_table(routing(version))
     [feed], follower = leaders.feeds, leaders.replication.follower
     feed.status.return_value.faults = {0: "refused"}
     assert (served(replica), feed.began_paused, leaders.replication.fault) == (7, False, "refused")
     leaders.replication.stop()
-    leaders.turn_to(routing(4))
+    leaders.set_routing_table(routing(4))
     feed.turn_to.assert_called_once_with(routing(3))
     assert (feed.close.call_count, follower.status().running, served(replica)) == (1, False, 7)
 
@@ -241,7 +241,7 @@ def test_hold_serves_its_checkpoint_or_only_pauses_if_there_is_no_store(
         Leaders(scheduler, replica, monkeypatch, has_checkpoints=has_checkpoints),
         Cursor(3, 1),
     )
-    leaders.turn_to(routing(1), at)
+    leaders.set_routing_table(routing(1), at)
     assert (served(replica), replica.is_held, replica.held_at, leaders.feeds[0].pause.called) == (
         7,
         False,
@@ -249,7 +249,7 @@ def test_hold_serves_its_checkpoint_or_only_pauses_if_there_is_no_store(
         False,
     )
     for _ in range(2):
-        leaders.turn_to(routing(1), at, publishing=False)
+        leaders.set_routing_table(routing(1), at, publishing=False)
     expected = (3, at, 2, True) if has_checkpoints else (7, None, 0, False)
     assert (
         served(replica),
@@ -259,7 +259,7 @@ def test_hold_serves_its_checkpoint_or_only_pauses_if_there_is_no_store(
     ) == expected
     assert (replica.is_held, leaders.feeds[0].pause.called) == (True, True)
     leaders.feeds[0].resume.reset_mock()
-    leaders.turn_to(routing(1))
+    leaders.set_routing_table(routing(1))
     feed = leaders.feeds[-1]
     assert (replica.is_held, replica.held_at, feed.began_paused, feed.resume.called) == (
         False,
@@ -271,7 +271,7 @@ def test_hold_serves_its_checkpoint_or_only_pauses_if_there_is_no_store(
 
 def test_a_replica_that_starts_during_a_pause_gets_no_updates(scheduler, replica, monkeypatch):
     leaders = Leaders(scheduler, replica, monkeypatch)
-    leaders.turn_to(routing(1), publishing=False)
+    leaders.set_routing_table(routing(1), publishing=False)
     assert (leaders.feeds[0].began_paused, leaders.feeds[0].resume.called) == (True, False)
 
 
@@ -279,10 +279,10 @@ def test_reshard_switch_survives_new_leaders_and_restarts_on_a_new_shard_count(
     scheduler, replica, monkeypatch
 ):
     leaders = Leaders(scheduler, replica, monkeypatch)
-    leaders.turn_to(routing(1))
+    leaders.set_routing_table(routing(1))
     replica.load = Mock(side_effect=StoreUnavailableError("down"))
     for version, shards, feeds in ((2, 3, 2), (3, 3, 2), (4, 2, 3), (5, 4, 4)):
-        leaders.turn_to(routing(version, shards))
+        leaders.set_routing_table(routing(version, shards))
         assert (len(leaders.feeds), leaders.replication.fault) == (
             feeds,
             "StoreUnavailableError: down",
@@ -301,13 +301,13 @@ def test_reshard_switch_survives_new_leaders_and_restarts_on_a_new_shard_count(
 
 def test_a_switch_waits_for_an_update_of_the_old_shards_to_end(scheduler, replica, monkeypatch):
     leaders = Leaders(scheduler, replica, monkeypatch)
-    leaders.turn_to(routing(1))
+    leaders.set_routing_table(routing(1))
     leaders.feeds[0].read.side_effect = lambda *_, **__: (
         scheduler.sleep(15.0) or [block(8, {1: 8}, generation=1)]
     )
     scheduler.sleep(1.0)
     monkeypatch.setattr("trilith.serving.replica.changeover.logger", Mock())
-    leaders.turn_to(routing(2, 2))
+    leaders.set_routing_table(routing(2, 2))
     for seconds, fault, shards in ((9.5, False, 1), (1.0, True, 1), (6.0, False, 2)):
         scheduler.sleep(seconds)
         assert (
@@ -321,8 +321,8 @@ def test_leaders_are_polled_every_second_and_twice_as_often_while_they_fail(
     scheduler, replica, monkeypatch
 ):
     leaders = Leaders(scheduler, replica, monkeypatch)
-    leaders.turn_to(routing(1))
-    leaders.feeds[0].read.side_effect = lambda *_, **__: leaders.stored.shards() and []
+    leaders.set_routing_table(routing(1))
+    leaders.feeds[0].read.side_effect = lambda *_, **__: leaders.stored.shard_count() and []
     scheduler.sleep(2.5)
     leaders.stored.error = StoreUnavailableError("down")
     scheduler.sleep(2.5)
@@ -397,7 +397,7 @@ def test_replica_adopts_the_shard_count_of_the_store(replica):
     stored.shards.return_value = 3
     with pytest.raises(NoCheckpointError, match="no complete checkpoint of shard 1"):
         StoreReplication(replica, stored).catch_up()
-    assert replica.follows(2)
+    assert replica.has_shard_count(2)
 
 
 def test_base_snapshot_is_not_reloaded_if_blocks_suffice_or_nothing_is_new(scheduler, replica):

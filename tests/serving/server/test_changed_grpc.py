@@ -90,7 +90,7 @@ def test_predictions_work_if_private_grpc_functions_change(
 def test_predictions_work_if_private_grpc_modules_move(
     world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(grpc_private, "_server", grpc_private._imported("grpc._moved"))
+    monkeypatch.setattr(grpc_private, "_server", grpc_private._try_import("grpc._moved"))
     expect_answers_and_a_warning(world, caplog)
 
 

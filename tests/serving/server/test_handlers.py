@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import pytest
 
-from tests.serving.server.test_models import CANDIDATE, another
+from tests.serving.server.test_models import CANDIDATE, make_other_predictor
 from tests.serving.world import CONTEXT, DEADLINE_S, DIM, MODEL, SPEC, TWO, World, make_world
-from trilith.base.rpc.metadata import shortened
+from trilith.base.rpc.metadata import truncate_error
 from trilith.model.features import FeatureSpec, MultiValued
 from trilith.model.models.registry import build_model
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.config import ImpressionSettings, ServingConfig
 from trilith.serving.errors import ServingError, TooLateError
-from trilith.serving.exploration.messages import explore_message
+from trilith.serving.exploration.messages import encode_explore
 from trilith.serving.exploration.policies import EpsilonGreedy, Explore
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.requests import named_request, packed_request
@@ -99,7 +99,7 @@ class Both:
                 return "OK", router.explain(request, caller).SerializeToString()
             return "OK", router.describe(request.model).SerializeToString()
         except ServingError as error:
-            return error.code, shortened(str(error))
+            return error.code, truncate_error(str(error))
 
     def counts(self) -> Counter[tuple[str, tuple[tuple[str, str], ...]]]:
         """All metrics that only rise."""
@@ -118,7 +118,7 @@ def both_ways(
     world: World, spec: FeatureSpec = SPEC, sink: ImpressionSink | None = None
 ) -> Iterator[Both]:
     """To a server of two models, which share its requests."""
-    replicas = {MODEL: world.replica, CANDIDATE: another(world).replica}
+    replicas = {MODEL: world.replica, CANDIDATE: make_other_predictor(world).replica}
     make_model = partial(build_model, "fm", spec.layout, {"dim": DIM})
     own, other = (
         Failing(spec, make_model, replica, world.clock, name=name)
@@ -132,7 +132,7 @@ def both_ways(
         yield Both(server, channel)
 
 
-def requesting(request: pb.PredictRequest, **fields: Any) -> pb.PredictRequest:
+def with_fields(request: pb.PredictRequest, **fields: Any) -> pb.PredictRequest:
     request.MergeFrom(pb.PredictRequest(**fields))
     return request
 
@@ -140,23 +140,23 @@ def requesting(request: pb.PredictRequest, **fields: Any) -> pb.PredictRequest:
 REQUESTS: dict[str, tuple[str, Callable[[], Any]]] = {
     "by name": ("Predict", lambda: named_request(CONTEXT, TWO)),
     "packed": ("Predict", lambda: packed_request(CONTEXT, MANY)),
-    "of one user": ("Predict", lambda: requesting(named_request(CONTEXT, TWO), request_id="a")),
-    "of another": ("Predict", lambda: requesting(named_request(CONTEXT, TWO), request_id="b")),
-    "of a third": ("Predict", lambda: requesting(named_request(CONTEXT, TWO), request_id="c")),
-    "to a model": ("Predict", lambda: requesting(named_request(CONTEXT, TWO), model=CANDIDATE)),
+    "of one user": ("Predict", lambda: with_fields(named_request(CONTEXT, TWO), request_id="a")),
+    "of another": ("Predict", lambda: with_fields(named_request(CONTEXT, TWO), request_id="b")),
+    "of a third": ("Predict", lambda: with_fields(named_request(CONTEXT, TWO), request_id="c")),
+    "to a model": ("Predict", lambda: with_fields(named_request(CONTEXT, TWO), model=CANDIDATE)),
     "exploring": (
         "Predict",
-        lambda: requesting(
-            named_request(CONTEXT, TWO), explore=explore_message(Explore(EpsilonGreedy(0.5), 2))
+        lambda: with_fields(
+            named_request(CONTEXT, TWO), explore=encode_explore(Explore(EpsilonGreedy(0.5), 2))
         ),
     ),
     "explained": ("Explain", lambda: named_request(CONTEXT, TWO[:1])),
     "described": ("GetModel", pb.GetModelRequest),
-    "wrong model": ("Predict", lambda: requesting(named_request(CONTEXT, TWO), model="x")),
+    "wrong model": ("Predict", lambda: with_fields(named_request(CONTEXT, TWO), model="x")),
     "wrong feature": ("Predict", lambda: named_request(CONTEXT, [{"itme": 1}])),
     "long feature": ("Predict", lambda: named_request(CONTEXT, [{"ä" * 9_000: 1}])),
     "too many": ("Predict", lambda: named_request(CONTEXT, [{}] * 21)),
-    "fault": ("Predict", lambda: requesting(named_request(CONTEXT, [{}] * 3), model=MODEL)),
+    "fault": ("Predict", lambda: with_fields(named_request(CONTEXT, [{}] * 3), model=MODEL)),
     "two explained": ("Explain", lambda: named_request(CONTEXT, TWO)),
     "wrong model described": ("GetModel", lambda: pb.GetModelRequest(model="x")),
 }
@@ -189,7 +189,7 @@ def test_impressions_are_logged_for_every_transport(world: World) -> None:
     with both_ways(world, sink=ImpressionSink(ImpressionSettings(), written.append)) as both:
         for ask in (both.by_grpc, both.without):
             for number in range(20):
-                request = requesting(named_request(CONTEXT, TWO), request_id=str(number))
+                request = with_fields(named_request(CONTEXT, TWO), request_id=str(number))
                 assert ask("Predict", request)[0] == "OK"
     rows = [row for batch in written for row in batch.to_pylist()]
     assert len(rows) == 80

@@ -17,7 +17,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from tests.serving.world import CONTEXT, DEADLINE_S, TWO, World
 from trilith.base.rpc import grpc_server, intake, stream_window
-from trilith.base.rpc.backlog import Backlog
+from trilith.base.rpc.backlog import BacklogEstimator
 from trilith.base.rpc.stream_window import LEAST
 from trilith.serving import predict_pb2_grpc as pb_grpc
 from trilith.serving.config import ServingConfig
@@ -55,7 +55,9 @@ def raw_channel(server: PredictServer) -> Any:
 
 
 @contextmanager
-def unfinished(server: PredictServer, method: str, count: int) -> Iterator[tuple[Any, list[Any]]]:
+def unfinished_calls(
+    server: PredictServer, method: str, count: int
+) -> Iterator[tuple[Any, list[Any]]]:
     """So many calls whose headers are sent and whose requests never come, and their channel: what is sent on it
     after arrives after.
     """
@@ -138,14 +140,14 @@ def test_undecodable_requests_log_one_line_and_leak_no_memory(
 @pytest.mark.usefixtures("either_way")
 def test_idle_streams_do_not_occupy_prediction_threads(world: World) -> None:
     config = ServingConfig(threads=2, max_concurrent_requests=4)
-    with world.server(config) as server, unfinished(server, REFLECT, 50) as (channel, _):
+    with world.server(config) as server, unfinished_calls(server, REFLECT, 50) as (channel, _):
         predict_until_answered(channel)
 
 
 @pytest.mark.usefixtures("either_way")
 def test_incomplete_requests_do_not_block_other_clients(world: World) -> None:
     config = ServingConfig(threads=2, max_concurrent_requests=4)
-    with world.server(config) as server, unfinished(server, PREDICT, 50) as (channel, _):
+    with world.server(config) as server, unfinished_calls(server, PREDICT, 50) as (channel, _):
         predict_until_answered(channel)
 
 
@@ -171,14 +173,14 @@ def test_in_flight_request_bytes_are_bounded(world: World, monkeypatch: pytest.M
             pb_grpc.PredictStub(channel).Predict(named_request(CONTEXT, TWO), timeout=DEADLINE_S)
         assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         for arrival in held:
-            room.leave(arrival)
+            room.release(arrival)
         predict_until_answered(channel)
         assert room.admit(bytes(2_000)).has_room  # nothing was left behind
 
 
 @pytest.mark.usefixtures("either_way")
 def test_incomplete_request_times_out(world: World) -> None:
-    with world.server() as server, unfinished(server, PREDICT, 100) as (_, calls):
+    with world.server() as server, unfinished_calls(server, PREDICT, 100) as (_, calls):
         # Where many are awaited, each has a second.
         assert calls[0].code() is grpc.StatusCode.CANCELLED
 
@@ -197,13 +199,13 @@ def test_overloaded_server_immediately_rejects_only_predictions(
 ) -> None:
     with raw_channel(server) as channel:
         predict_until_answered(channel)
-        monkeypatch.setattr(Backlog, "is_too_long", True)
+        monkeypatch.setattr(BacklogEstimator, "is_too_long", True)
         with pytest.raises(grpc.RpcError) as rejected:
             pb_grpc.PredictStub(channel).Predict(named_request(CONTEXT, TWO), timeout=DEADLINE_S)
         assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         health: Any = health_pb2_grpc.HealthStub(channel)
         assert health.Check(health_pb2.HealthCheckRequest(), timeout=DEADLINE_S).status == 1
-        monkeypatch.setattr(Backlog, "is_too_long", False)
+        monkeypatch.setattr(BacklogEstimator, "is_too_long", False)
         predict_until_answered(channel)
 
 
@@ -214,11 +216,11 @@ def test_connection_flooding_an_overloaded_server_is_rejected_before_dispatch(
     with world.server(config) as server, raw_channel(server) as channel:
         predict_until_answered(channel)
         monkeypatch.setattr(stream_window, "GONE_S", math.inf)  # however long this takes
-        monkeypatch.setattr(Backlog, "fullness", 1.1)
+        monkeypatch.setattr(BacklogEstimator, "load_ratio", 1.1)
         for _ in range(200):
             with pytest.raises(grpc.RpcError, match="is overloaded"):
                 channel.unary_unary(PREDICT)(b"", timeout=DEADLINE_S)
-        monkeypatch.setattr(Backlog, "fullness", 0.6)
+        monkeypatch.setattr(BacklogEstimator, "load_ratio", 0.6)
         predict_until_answered(channel)
         never = threading.Event()
         calls = [
@@ -228,7 +230,7 @@ def test_connection_flooding_an_overloaded_server_is_rejected_before_dispatch(
         assert calls[-1].code() is grpc.StatusCode.UNAVAILABLE
         assert "RST_STREAM" in calls[-1].details()
         never.set()
-        monkeypatch.setattr(Backlog, "fullness", 0.0)
+        monkeypatch.setattr(BacklogEstimator, "load_ratio", 0.0)
         predict_until_answered(channel)
 
 

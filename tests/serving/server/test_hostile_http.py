@@ -40,7 +40,7 @@ def connections(server, said: bytes, count: int = 1):
         yield found
 
 
-def heard(connection: socket.socket) -> bytes:
+def read_until_closed(connection: socket.socket) -> bytes:
     """All until the server hangs up."""
     found = b""
     with suppress(ConnectionResetError):
@@ -62,7 +62,9 @@ def test_incomplete_request_times_out(monkeypatch) -> None:
         waiting = [
             stack.enter_context(connections(server, request)) for request in UNFINISHED.values()
         ]
-        assert [heard(connection).count(b"HTTP/1.1") <= 1 for [connection] in waiting] == [True] * 4
+        assert [
+            read_until_closed(connection).count(b"HTTP/1.1") <= 1 for [connection] in waiting
+        ] == [True] * 4
 
 
 @pytest.mark.parametrize(
@@ -82,7 +84,7 @@ def test_incomplete_request_times_out(monkeypatch) -> None:
 def test_non_http_input_is_a_client_error_and_is_not_logged(said, caplog) -> None:
     caplog.set_level(logging.WARNING)
     with served() as (server, web), connections(server, said) as [connection]:
-        assert heard(connection).split()[1] in (b"400", b"404")
+        assert read_until_closed(connection).split()[1] in (b"400", b"404")
         assert web.ask("/v1/predict", USUAL).status == 200
     assert caplog.text == ""
 
@@ -140,7 +142,7 @@ def test_oldest_connection_is_closed_when_the_limit_is_exceeded(monkeypatch) -> 
     monkeypatch.setattr(http_connections, "BODY_S", 10 * DEADLINE_S)
     with served() as (server, web), connections(server, HEAD, 20) as found:
         assert web.ask("/v1/predict", USUAL).status == 200
-        assert [heard(connection) for connection in found[:12]] == [b""] * 12
+        assert [read_until_closed(connection) for connection in found[:12]] == [b""] * 12
 
 
 def test_client_that_reads_no_responses_gets_backpressure() -> None:

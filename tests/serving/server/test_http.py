@@ -50,7 +50,7 @@ def served(world=None, **settings):
 
 
 @contextmanager
-def held_up(world, monkeypatch):
+def blocked_predictions(world, monkeypatch):
     """Predictions begin, and go on once the block has ended; gives what tells that one has begun."""
     begun, go, predict = threading.Event(), threading.Event(), world.predictor.predict
 
@@ -177,8 +177,8 @@ def test_model_endpoint_lists_the_features(both) -> None:
 
 def test_unknown_path_or_method_error_lists_the_valid_ones(both) -> None:
     web, _ = both
-    assert "POST /v1/predict" in web.unchecked("/predict").error[2]
-    response = web.unchecked("/v1/predict")
+    assert "POST /v1/predict" in web.send_unchecked("/predict").error[2]
+    response = web.send_unchecked("/v1/predict")
     assert (response.status, response.headers["Allow"]) == (405, "POST")
 
 
@@ -193,12 +193,12 @@ def test_all_numbers_in_the_openapi_document_are_64_bit(both) -> None:
 def test_cross_origin_calls_require_a_service_with_tokens(both) -> None:
     page = {"Origin": "https://shop.test"}
     preflight = {**page, "Access_Control_Request_Method": "POST"}
-    denied = both[0].unchecked("/v1/predict", verb="OPTIONS", **preflight)
+    denied = both[0].send_unchecked("/v1/predict", verb="OPTIONS", **preflight)
     assert (denied.status, "serve.tokens" in denied.error[2]) == (403, True)
     for response in (denied, both[0].ask("/v1/predict", USUAL, **page)):
         assert "Access-Control-Allow-Origin" not in response.headers
     with served(tokens=(TokenSource("a-shop-token"),)) as (_, web):
-        allowed = web.unchecked("/v1/predict", verb="OPTIONS", **preflight)
+        allowed = web.send_unchecked("/v1/predict", verb="OPTIONS", **preflight)
         assert "Authorization" in allowed.headers["Access-Control-Allow-Headers"]
         with_token = web.ask("/v1/predict", USUAL, Authorization="Bearer a-shop-token", **page)
         answers = allowed, with_token, web.ask("/v1/predict", USUAL, **page)
@@ -222,7 +222,7 @@ def test_without_tokens_only_listed_origins_and_the_own_origin_are_served() -> N
             assert "Access-Control-Allow-Origin" not in response.headers
         page = {"Origin": "https://shop.test", "Access_Control_Request_Method": "POST"}
         for reply in (
-            web.unchecked("/v1/predict", verb="OPTIONS", **page),
+            web.send_unchecked("/v1/predict", verb="OPTIONS", **page),
             web.ask("/v1/predict", USUAL, **page),
         ):
             assert (reply.status, reply.headers["Access-Control-Allow-Origin"]) == (
@@ -255,7 +255,7 @@ def test_server_is_live_before_ready_and_still_responds_while_draining() -> None
         assert web.ask("/v1/predict", USUAL).error[:2] == (503, "UNAVAILABLE")
         world.replica.apply(block(1))
         assert web.ask("/readyz").status == 200
-        server.withdraw()
+        server.mark_not_ready()
         assert (web.ask("/healthz").status, web.ask("/readyz").status) == (200, 503)
         response = web.ask("/v1/predict", USUAL)
         assert (response.status, response.headers["Connection"]) == (200, "close")
@@ -269,7 +269,7 @@ def test_stop_finishes_in_flight_calls_without_waiting_for_idle_clients(world, m
         ThreadPoolExecutor() as threads,
     ):
         web.send(idle, "/healthz")
-        with held_up(world, monkeypatch) as begun:
+        with blocked_predictions(world, monkeypatch) as begun:
             response = threads.submit(web.unchecked, "/v1/predict", USUAL)
             assert begun.wait(DEADLINE_S)
             stopped = threads.submit(server.stop)
@@ -280,7 +280,7 @@ def test_stop_finishes_in_flight_calls_without_waiting_for_idle_clients(world, m
 
 def test_calls_beyond_the_limit_are_rejected_but_health_checks_succeed(world, monkeypatch) -> None:
     with served(world, max_concurrent_requests=1) as (server, web), ThreadPoolExecutor() as threads:
-        with held_up(world, monkeypatch) as begun:
+        with blocked_predictions(world, monkeypatch) as begun:
             first = threads.submit(web.unchecked, "/v1/predict", USUAL)
             assert begun.wait(DEADLINE_S)
             second = web.ask("/v1/predict", USUAL)

@@ -121,7 +121,7 @@ def test_a_full_disk_is_retried_within_the_queue_limit_and_logged_once(monkeypat
         has_space.set()
         until(lambda: len(written) == 4, "the writes")
     assert written == [*"aabb"]
-    counts = server.requests()
+    counts = server.request_counts()
     assert (counts.written_impressions, counts.dropped_impressions) == (4, {"write failed": 2})
     [logged] = [record for record in caplog.records if record.name == impressions.logger.name]
     assert "free some disk space" in logged.message
@@ -146,7 +146,9 @@ def test_write_is_abandoned_at_its_deadline_or_on_a_permanent_error(
         PredictClient(server.target, timeout_s=DEADLINE_S) as client,
     ):
         client.predict(CONTEXT, [{"item_id": 1}])
-        until(lambda: server.requests().dropped_impressions == {"write failed": 1}, "the drop")
+        until(
+            lambda: server.request_counts().dropped_impressions == {"write failed": 1}, "the drop"
+        )
     assert len(failures) == attempts
 
 
@@ -162,7 +164,7 @@ def test_write_errors_tell_the_serving_process_whether_to_retry(error, raised) -
     parent.start()
     with pytest.raises(raised, match=str(error)):
         send_impressions(ours, pa.record_batch({"item": [1]}))
-    ours.end()
+    ours.shutdown()
     parent.join()
 
 
@@ -186,4 +188,4 @@ def test_long_string_repeated_per_candidate_is_dropped_and_counted() -> None:
     assert {row["request_id"] for batch in written for row in batch.to_pylist()} == {"short"}
     dropped = server.metrics.registry.get_sample_value("trilith_serving_impressions_dropped_total")
     assert dropped == 3_002
-    assert server.requests().dropped_impressions == {"too large": 3_002}
+    assert server.request_counts().dropped_impressions == {"too large": 3_002}

@@ -45,7 +45,9 @@ def test_decoding_does_not_depend_on_earlier_requests(usual, data) -> None:
 def test_a_repeated_layout_skips_the_general_decoder(monkeypatch) -> None:
     decode, body = PredictDecoder(3), body_of([{"item": 1, "price": 2.5}, {"price": 1, "item": 2}])
     wanted = [decode(body) for _ in range(2)][-1]
-    monkeypatch.setattr(json_requests, "decoded_json", lambda *_: pytest.fail("decoded in general"))
+    monkeypatch.setattr(
+        json_requests, "decode_json_body", lambda *_: pytest.fail("decoded in general")
+    )
     assert decode(body) == wanted
     item, price = wanted.packed.candidates
     assert (item.ints.values, price.numbers.values) == ([1, 2], [2.5, 1.0])
@@ -55,6 +57,6 @@ def test_an_oversized_request_is_decoded_only_once(monkeypatch) -> None:
     decode = PredictDecoder(3)
     for _ in range(2):
         decode(body_of([{"item": 1}]))
-    monkeypatch.setattr(json_requests, "decoded_json", lambda *_: pytest.fail("decoded again"))
+    monkeypatch.setattr(json_requests, "decode_json_body", lambda *_: pytest.fail("decoded again"))
     with pytest.raises(BadRequestError, match="candidates"):
         decode(body_of([{"item": 1}] * 4))

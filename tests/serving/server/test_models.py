@@ -25,7 +25,7 @@ from tests.serving.world import (
     block,
     make_model,
 )
-from trilith.model.columns.packed import unpacked
+from trilith.model.columns.packed import unpack_columns
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.features.statistic import CounterKey, Statistic
 from trilith.model.features.statistics import Statistics
@@ -55,7 +55,7 @@ pytestmark = pytest.mark.system
 CANDIDATE = "candidate-2"
 
 
-def another(
+def make_other_predictor(
     world: World, name: str = CANDIDATE, *, epoch: int = 2, spec: FeatureSpec = SPEC
 ) -> Predictor:
     """A model of the same kind that has learned something else."""
@@ -81,7 +81,7 @@ class Both:
 
 @pytest.fixture
 def both(world: World) -> Iterator[Both]:
-    candidate = another(world)
+    candidate = make_other_predictor(world)
     with (
         PredictServer(world.predictor, world.clock) as server,
         PredictClient(server.target, timeout_s=DEADLINE_S) as client,
@@ -138,7 +138,9 @@ def test_model_name_takes_precedence_over_a_label(world: World) -> None:
         PredictServer(world.predictor, world.clock) as server,
         PredictClient(server.target, timeout_s=DEADLINE_S) as client,
     ):
-        server.serve([server.prepare(another(world, "candidate"))], TrafficSplit("candidate"))
+        server.serve(
+            [server.prepare(make_other_predictor(world, "candidate"))], TrafficSplit("candidate")
+        )
         assert client.predict(CONTEXT, TWO, model="candidate").model == "candidate"
 
 
@@ -150,7 +152,7 @@ def test_traffic_is_split_and_impressions_record_the_serving_model(world: World)
         PredictServer(world.predictor, world.clock, impressions=sink) as server,
         PredictClient(server.target, timeout_s=DEADLINE_S) as client,
     ):
-        server.serve([server.prepare(another(world))], split)
+        server.serve([server.prepare(make_other_predictor(world))], split)
         answers = {
             str(n): client.predict(CONTEXT, TWO[:1], request_id=str(n)).model for n in range(60)
         }
@@ -158,7 +160,7 @@ def test_traffic_is_split_and_impressions_record_the_serving_model(world: World)
     assert set(answers.values()) == {MODEL, CANDIDATE}
     rows = [row for batch in written for row in batch.to_pylist()]
     assert {row["request_id"]: row["model_name"] for row in rows} == answers
-    assert sum(server.metrics.answers_by_model().values()) == 60
+    assert sum(server.metrics.predictions_by_model().values()) == 60
 
 
 def test_impressions_include_the_features_of_every_model(world: World) -> None:
@@ -171,14 +173,14 @@ def test_impressions_include_the_features_of_every_model(world: World) -> None:
         PredictServer(world.predictor, world.clock, impressions=sink) as server,
         PredictClient(server.target, timeout_s=DEADLINE_S) as client,
     ):
-        server.serve([server.prepare(another(world, spec=spec))], TrafficSplit(MODEL))
+        server.serve([server.prepare(make_other_predictor(world, spec=spec))], TrafficSplit(MODEL))
         for name in (MODEL, CANDIDATE):
             client.predict({**CONTEXT, "region": "north"}, TWO, model=name)
     rows = [row for batch in written for row in batch.to_pylist()]
     assert [(row["user_id"], row["region"]) for row in rows] == [(3, "north")] * 4
 
 
-def counting(world: World, name: str, key: str | None) -> Predictor:
+def make_counting_predictor(world: World, name: str, key: str | None) -> Predictor:
     """Return a model of users and items, with a view count of `key`, which no ID has had yet."""
     features = (Categorical("user", "user_id", 1), Categorical("item", "item_id", 3))
     spec = FeatureSpec((*features, Categorical(name, f"only_{name}", 4)))
@@ -204,7 +206,10 @@ def counting(world: World, name: str, key: str | None) -> Predictor:
 @pytest.mark.parametrize("key", [None, "user"])
 @pytest.mark.parametrize("more", [{}, {f"only_{MODEL}": "x"}], ids=["fast path", "general path"])
 def test_impressions_have_the_statistics_of_every_model(world: World, key, more) -> None:
-    live, challenger = counting(world, MODEL, "item"), counting(world, CANDIDATE, key)
+    live, challenger = (
+        make_counting_predictor(world, MODEL, "item"),
+        make_counting_predictor(world, CANDIDATE, key),
+    )
     written: list[pa.RecordBatch] = []
     sink = ImpressionSink(ImpressionSettings(top=1), written.append)
     with (
@@ -214,14 +219,17 @@ def test_impressions_have_the_statistics_of_every_model(world: World, key, more)
         server.serve([server.prepare(challenger)], TrafficSplit(MODEL))
         for name in (MODEL, CANDIDATE):
             client.predict({"user_id": 3, **more}, TWO, model=name)
-    rows = [row for batch in written for row in unpacked(batch).to_pylist()]
-    names = [*live.spec.counted_names, *challenger.spec.counted_names]
+    rows = [row for batch in written for row in unpack_columns(batch).to_pylist()]
+    names = [*live.spec.counted_feature_names, *challenger.spec.counted_feature_names]
     no_views = 127.0  # a count is logged as log2(1 + count) + 127
     assert [[row.get(name) for name in names] for row in rows] == [[no_views] * len(names)] * 2
 
 
 def test_a_fault_in_another_models_statistics_fails_no_request(world: World, caplog) -> None:
-    live, challenger = counting(world, MODEL, "item"), counting(world, CANDIDATE, "user")
+    live, challenger = (
+        make_counting_predictor(world, MODEL, "item"),
+        make_counting_predictor(world, CANDIDATE, "user"),
+    )
     written: list[pa.RecordBatch] = []
     sink = ImpressionSink(ImpressionSettings(top=1), written.append)
     with (
@@ -235,7 +243,9 @@ def test_a_fault_in_another_models_statistics_fails_no_request(world: World, cap
     assert sum(f"features of model {CANDIDATE}" in message for message in caplog.messages) == 1
 
 
-def requesting(ask: Callable[[int], Any], done: threading.Event, errors: list[Exception]) -> None:
+def request_until_done(
+    ask: Callable[[int], Any], done: threading.Event, errors: list[Exception]
+) -> None:
     number = 0
     while not done.is_set():
         number += 1
@@ -252,7 +262,10 @@ def test_models_are_added_promoted_and_removed_between_two_requests(
     """Each answer is that of one model, and none fails: by the client, and by gRPC alone."""
     server, done, errors = both.server, threading.Event(), list[Exception]()
     seen: set[str] = set()
-    others = {CANDIDATE: both.candidate, "third": server.prepare(another(world, "third", epoch=3))}
+    others = {
+        CANDIDATE: both.candidate,
+        "third": server.prepare(make_other_predictor(world, "third", epoch=3)),
+    }
     expected = dict(both.expected)
     server.serve(others.values(), TrafficSplit(MODEL))
     expected["third"] = both.client.predict(CONTEXT, TWO, model="third").probabilities
@@ -279,14 +292,14 @@ def test_models_are_added_promoted_and_removed_between_two_requests(
             check(response.model, response.probabilities)
 
         threads = [
-            threading.Thread(target=requesting, args=(ask, done, errors))
+            threading.Thread(target=request_until_done, args=(ask, done, errors))
             for ask in (ask_client, ask_plainly)
         ]
         for thread in threads:
             thread.start()
 
         def answers(name: str) -> int:
-            return server.metrics.answers_by_model().get(name, 0)
+            return server.metrics.predictions_by_model().get(name, 0)
 
         def promote(live: str, shares: dict[str, float]) -> None:
             """Without the models that are not named. Wait until it has answered somebody."""

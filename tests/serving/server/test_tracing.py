@@ -18,7 +18,7 @@ from tests.serving.world import CONTEXT, DEADLINE_S, TWO, World
 from trilith.base.errors import SpecError
 from trilith.base.rpc import tracing
 from trilith.base.rpc.service_keys import TracingSection
-from trilith.base.rpc.tracing import server_tracing, start_tracing, traced
+from trilith.base.rpc.tracing import add_channel_tracing, start_tracing, tracing_interceptors
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
 
@@ -34,11 +34,11 @@ PREDICT = "trilith.serving.v1.Predict/Predict"
 def provider(monkeypatch: pytest.MonkeyPatch) -> TracerProvider:
     """The program's own, for as long as the test."""
     found = TracerProvider()
-    monkeypatch.setattr(tracing, "provider", lambda: found)
+    monkeypatch.setattr(tracing, "current_tracer_provider", lambda: found)
     return found
 
 
-def ended(exporter: InMemorySpanExporter) -> Sequence[ReadableSpan]:
+def finished_spans(exporter: InMemorySpanExporter) -> Sequence[ReadableSpan]:
     return exporter.get_finished_spans()
 
 
@@ -54,7 +54,7 @@ def test_a_prediction_is_part_of_its_callers_trace(provider: TracerProvider, wor
         client.predict(CONTEXT, TWO)
         with pytest.raises(PredictError):
             client.predict({"nothing": 1}, TWO)
-    spans = {(span.name, span.kind): span for span in ended(exporter)[:2]}
+    spans = {(span.name, span.kind): span for span in finished_spans(exporter)[:2]}
     requested, responded = spans[PREDICT, SpanKind.CLIENT], spans[PREDICT, SpanKind.SERVER]
     assert requested.parent is not None
     assert requested.parent.span_id == page.get_span_context().span_id
@@ -66,20 +66,20 @@ def test_a_prediction_is_part_of_its_callers_trace(provider: TracerProvider, wor
         rpc_attributes.RPC_METHOD: PREDICT,
         rpc_attributes.RPC_STATUS_CODE: "OK",
     }
-    for rejected in ended(exporter)[2:4]:
+    for rejected in finished_spans(exporter)[2:4]:
         assert rejected.status.status_code is StatusCode.ERROR
         assert rejected.attributes is not None
         assert rejected.attributes[rpc_attributes.RPC_STATUS_CODE] == "INVALID_ARGUMENT"
     # Health checks are nobody's business.
-    assert {span.name for span in ended(exporter)} == {PREDICT, "page"}
+    assert {span.name for span in finished_spans(exporter)} == {PREDICT, "page"}
 
 
 @pytest.mark.system
 def test_without_a_tracer_nothing_is_wrapped() -> None:
     assert isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
     with grpc.insecure_channel("127.0.0.1:1") as channel:
-        assert traced(channel) is channel
-    assert server_tracing() == []
+        assert add_channel_tracing(channel) is channel
+    assert tracing_interceptors() == []
 
 
 def test_missing_tracing_dependency_is_reported_with_install_instructions(

@@ -25,12 +25,12 @@ from trilith.serving.config import ServingConfig
 from trilith.serving.errors import ConfigError, PartAwayError, PartBusyError
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion
-from trilith.serving.replica.shard_set import owner_of
+from trilith.serving.replica.shard_set import make_shard_router
 from trilith.serving.requests import packed_request
 from trilith.serving.server.server import PredictServer
 from trilith.serving.sharded.part import Part
 from trilith.serving.sharded.rows_service import RowsServer
-from trilith.serving.sharded.version_rules import OneVersion, SpreadingVersions, oldest
+from trilith.serving.sharded.version_rules import OneVersion, SpreadingVersions, oldest_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -57,7 +57,7 @@ def _torch() -> Model:
     return TorchModel(SPEC.layout, 3, Net(), 0.1)
 
 
-def _of_two_labels(experts: int | None = None) -> Model:
+def _two_label_model(experts: int | None = None) -> Model:
     heads = Head("click"), Head("buy")
     options = {"dim": 4, "hidden": [8], "experts": experts}
     model = build_model("deepfm", SPEC.layout, options, [head.name for head in heads])
@@ -69,8 +69,8 @@ KINDS: dict[str, Callable[[], Model]] = {
     "fm": FM,
     "deepfm": partial(build_model, "deepfm", SPEC.layout, {"dim": 4, "hidden": [8]}),
     "dcn": partial(build_model, "dcn", SPEC.layout, {"dim": 4, "hidden": [8]}),
-    "heads": _of_two_labels,
-    "experts": partial(_of_two_labels, experts=2),
+    "heads": _two_label_model,
+    "experts": partial(_two_label_model, experts=2),
     "torch": _torch,
 }
 
@@ -80,7 +80,7 @@ def model() -> PartedModel:
     return PartedModel(KINDS["fm"])
 
 
-def _requested(predictor: Predictor) -> Prediction:
+def _sample_prediction(predictor: Predictor) -> Prediction:
     """A prediction of known and unknown ids."""
     request = packed_request(
         {"user_id": 3, "position": 1, "country": "SE"},
@@ -98,8 +98,10 @@ def test_responses_match_an_unpartitioned_replica(kind: str, own: Part | None) -
     whole = apply(model.replica(), model.blocks(1))
     with PartServers(model, 3) as servers:
         servers.apply(model.blocks(1))
-        front = servers.front(model.blocks(1), own)
-        expected, found = (_requested(model.predictor(replica)) for replica in (whole, front))
+        front = servers.make_front_replica(model.blocks(1), own)
+        expected, found = (
+            _sample_prediction(model.predictor(replica)) for replica in (whole, front)
+        )
     assert found.probabilities.tobytes() == expected.probabilities.tobytes()
     assert found.heads.keys() == expected.heads.keys()
     assert (found.version, found.staleness_s) == (expected.version, expected.staleness_s)
@@ -130,10 +132,10 @@ def test_invalid_part_is_rejected(text: str) -> None:
 def test_rows_are_never_torn_or_older_than_the_response_version(model: PartedModel) -> None:
     """While parts apply blocks, each at its own pace."""
     with PartServers(model, 2) as servers:
-        servers.apply(model.even_blocks(1))
-        front = servers.front(model.even_blocks(1))
+        servers.apply(model.uniform_blocks(1))
+        front = servers.make_front_replica(model.uniform_blocks(1))
         requested, seen = {TABLE: model.fids}, set[float]()
-        shard_of = owner_of(SHARDS)(model.fids)
+        shard_of = make_shard_router(SHARDS)(model.fids)
         replicas = [front.held, *servers.replicas]
         last = 60
 
@@ -144,7 +146,7 @@ def test_rows_are_never_torn_or_older_than_the_response_version(model: PartedMod
             epochs = dict.fromkeys(map(id, replicas), 1)
             for replica in behind:
                 epochs[id(replica)] += 1
-                apply(replica, model.even_blocks(epochs[id(replica)]))
+                apply(replica, model.uniform_blocks(epochs[id(replica)]))
 
         learner = threading.Thread(target=learn)
         learner.start()
@@ -166,20 +168,23 @@ def test_no_request_fails_while_one_copy_of_each_part_remains(model: PartedModel
     """One of two is killed in the middle of anything; once both are away, the answer says which part."""
     with PartServers(model, 2) as servers, PartChild() as child:
         servers.apply(model.blocks(1))
-        front = servers.front(model.blocks(1), more={2: [child.target]})
-        expected = _requested(model.predictor(apply(model.replica(), model.blocks(1))))
+        front = servers.make_front_replica(model.blocks(1), more={2: [child.target]})
+        expected = _sample_prediction(model.predictor(apply(model.replica(), model.blocks(1))))
         predictor = model.predictor(front)
         killer = threading.Thread(target=child.kill)
         more = 50
         while more:
-            assert _requested(predictor).probabilities.tobytes() == expected.probabilities.tobytes()
+            assert (
+                _sample_prediction(predictor).probabilities.tobytes()
+                == expected.probabilities.tobytes()
+            )
             if not killer.is_alive():  # not begun, or done
                 more -= 1
                 if more == 25:
                     killer.start()
         servers.servers[1].stop(0.0)
         with pytest.raises(PartAwayError, match="cannot read part 2/2 of the model"):
-            _requested(predictor)
+            _sample_prediction(predictor)
 
 
 @pytest.mark.system
@@ -190,7 +195,7 @@ def test_overloaded_part_is_reported_as_busy_and_not_unavailable(
     config = ServingConfig(threads=1, max_concurrent_requests=1)
     with PartServers(model, 1, config=config) as servers:
         servers.apply(model.blocks(1))
-        front = servers.front(model.blocks(1))
+        front = servers.make_front_replica(model.blocks(1))
         [held] = servers.replicas
         entered, resume, read = threading.Event(), threading.Event(), held.read
 
@@ -215,11 +220,11 @@ def test_server_starts_even_if_a_part_fails_during_warm_up(
 ) -> None:
     with PartServers(model, 1) as servers:
         servers.apply(model.blocks(1))
-        front = servers.front(model.blocks(1))
+        front = servers.make_front_replica(model.blocks(1))
         server = PredictServer(model.predictor(front), ManualClock(NOW_US))
         tries, warm_up_model = (
             [PartAwayError("gone"), PartBusyError("full")],
-            server._own.warm_up_model,
+            server._own_handlers.warm_up_model,
         )
 
         def fail_twice(*, once: bool = False) -> None:
@@ -227,7 +232,7 @@ def test_server_starts_even_if_a_part_fails_during_warm_up(
                 raise tries.pop()
             warm_up_model(once=once)
 
-        monkeypatch.setattr(server._own, "warm_up_model", fail_twice)
+        monkeypatch.setattr(server._own_handlers, "warm_up_model", fail_twice)
         with server, PredictClient(server.target, timeout_s=DEADLINE_S) as client:
             wait_until_used(client, server.target)
         assert not tries
@@ -238,9 +243,9 @@ def test_a_server_of_another_part_or_model_is_not_read(model: PartedModel) -> No
     with PartServers(model, 2) as servers:
         servers.apply(model.blocks(1))
         servers.servers.reverse()
-        front = servers.front(model.blocks(1))
+        front = servers.make_front_replica(model.blocks(1))
         with pytest.raises(PartAwayError, match="holds part 2/2, not 1/2; check the addresses"):
-            _requested(model.predictor(front))
+            _sample_prediction(model.predictor(front))
 
 
 def _version(*shards: tuple[int, int], name: str = "m") -> ModelVersion:
@@ -252,36 +257,36 @@ def test_old_generation_is_accepted_only_during_the_grace_period() -> None:
     clock = ManualClock()
     rule = SpreadingVersions("m", clock, spreading_s=5.0)
     old, new = _version((1, 9), (1, 9)), _version((1, 9), (2, 10))
-    assert rule.rejection(old) is None
-    assert rule.rejection(new) is None
+    assert rule.rejection_reason(old) is None
+    assert rule.rejection_reason(new) is None
     clock.advance_s(4)
-    assert rule.rejection(old) is None
+    assert rule.rejection_reason(old) is None
     clock.advance_s(2)
-    assert "still at generation 1 of shard 1" in (rule.rejection(old) or "")
-    assert rule.rejection(new) is None
-    assert rule.rejection(_version((1, 9))) is None  # replicas change over to other shards
+    assert "still at generation 1 of shard 1" in (rule.rejection_reason(old) or "")
+    assert rule.rejection_reason(new) is None
+    assert rule.rejection_reason(_version((1, 9))) is None  # replicas change over to other shards
     rule.pause(paused=True)
-    assert rule.rejection(old) is None
+    assert rule.rejection_reason(old) is None
     rule.pause(paused=False)
-    assert rule.rejection(new) is None
-    assert rule.rejection(old) is None
+    assert rule.rejection_reason(new) is None
+    assert rule.rejection_reason(old) is None
     clock.advance_s(6)
-    assert rule.rejection(old) is not None
-    assert "job files differ" in (rule.rejection(_version((2, 10), name="other")) or "")
+    assert rule.rejection_reason(old) is not None
+    assert "job files differ" in (rule.rejection_reason(_version((2, 10), name="other")) or "")
 
 
 def test_checkpoints_are_not_mixed() -> None:
     rule = OneVersion(_version((1, 9), (1, 9)))
-    assert rule.rejection(_version((1, 9), (1, 9))) is None
+    assert rule.rejection_reason(_version((1, 9), (1, 9))) is None
     assert "epoch 8 to 9, but this server serves 9" in (
-        rule.rejection(_version((1, 8), (1, 9))) or ""
+        rule.rejection_reason(_version((1, 8), (1, 9))) or ""
     )
 
 
 def test_response_version_is_the_oldest_version_of_each_shard() -> None:
     versions = [_version((1, 9), (2, 3)), _version((2, 1), (1, 9)), _version((1, 9), (1, 8))]
-    assert oldest(versions) == _version((1, 9), (1, 8))
-    assert oldest([_version((1, 5), (1, 5)), _version((2, 4))]) == _version((2, 4))
+    assert oldest_version(versions) == _version((1, 9), (1, 8))
+    assert oldest_version([_version((1, 5), (1, 5)), _version((2, 4))]) == _version((2, 4))
 
 
 @pytest.mark.system

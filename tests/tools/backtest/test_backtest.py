@@ -122,7 +122,7 @@ def test_a_stopped_backtest_keeps_the_periods_that_all_methods_finished(tmp_path
         if step == "period 3 of 5: from scratch":
             stop.set()
 
-    result = run.backtest(plan, SystemClock(), stop, show, every_s=None, max_periods=30)
+    result = run.run_backtest(plan, SystemClock(), stop, show, every_s=None, max_periods=30)
     assert result.examples == 2_000
     assert {float(method.blocks.weights.sum()) for method in result.methods} == {2_000}
 

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from trilith.cluster.errors import RunError
-from trilith.model.assembly.assemble import concatenated
+from trilith.model.assembly.assemble import concat_batches
 from trilith.model.batch import Batch, FidColumn
 from trilith.tools.backtest import replay
 
@@ -39,10 +39,10 @@ def test_list_features_survive_spilling_whichever_batch_has_them_first(
     batches = [
         batch_of(lengths, seed) for seed, lengths in enumerate([[1, 1], [0, 3], [1, 1], [2]])
     ]
-    spill = replay._Spill(tmp_path, lambda _: None)
+    spill = replay._ExampleSpill(tmp_path, lambda _: None)
     for batch in batches:
         spill.add(records_of(batch), batch, batch.dense[:, 1])
-    log, whole = spill.finish(rejected=0), concatenated(batches)
+    log, whole = spill.finish(rejected=0), concat_batches(batches)
     for name, column in whole.columns.items():
         assert log.examples.columns[name].fids.tolist() == column.fids.tolist()
         assert log.examples.columns[name].lengths.tolist() == column.lengths.tolist()
@@ -53,7 +53,7 @@ def test_list_features_survive_spilling_whichever_batch_has_them_first(
 
 
 def test_a_folder_that_cannot_be_written_is_reported(tmp_path) -> None:
-    spill, batch = replay._Spill(tmp_path / "gone", lambda _: None), batch_of([1], 0)
+    spill, batch = replay._ExampleSpill(tmp_path / "gone", lambda _: None), batch_of([1], 0)
     spill.add(records_of(batch), batch, batch.labels)
     with pytest.raises(RunError, match="set TMPDIR"):
         spill.finish(rejected=0)

@@ -11,15 +11,15 @@ from typer.testing import CliRunner
 
 from tests.e2e.jobs import TORCH, write_job
 from tests.e2e.slates import check_self_contained
-from tests.more import more
+from tests.more import extra_cases
 from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.job import load_job
-from trilith.job.planner import resolve
-from trilith.ps.stream import title_of
-from trilith.tools.compare.comparison import TrialConfig, compare
-from trilith.tools.compare.configurations import job_variants, settings_of, variation
-from trilith.tools.compare.findings import findings
+from trilith.job.planner import resolve_plan
+from trilith.ps.stream import display_name
+from trilith.tools.compare.comparison import TrialConfig, compare_trials
+from trilith.tools.compare.configurations import job_variants, parse_variation, trial_configs
+from trilith.tools.compare.findings import rank_trials
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -44,7 +44,7 @@ def metrics_of(found: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in found.items() if name not in _TIMES}
 
 
-@pytest.mark.parametrize("models", [MODELS, *more([WITH_TORCH])], ids=["built in", "torch"])
+@pytest.mark.parametrize("models", [MODELS, *extra_cases([WITH_TORCH])], ids=["built in", "torch"])
 def test_each_variant_has_the_same_metrics_as_when_run_alone(tmp_path: Path, models: str) -> None:
     """Bit for bit: metrics, windows, rows and the hash of all that was learned."""
     changes = {
@@ -83,7 +83,7 @@ def settings(tmp_path: Path, *dims: int, records: int = 70_000) -> list[TrialCon
     rate: KeyPath = ("tables", "default", "optimizer", "alpha")
     changes = [{rate: 0.1 * 0.001**n} for n in dims]
     return [
-        TrialConfig(f"setting {n}", resolve(load_job(job, changes=c)))
+        TrialConfig(f"setting {n}", resolve_plan(load_job(job, changes=c)))
         for n, c in zip(dims, changes, strict=True)
     ]
 
@@ -91,8 +91,10 @@ def settings(tmp_path: Path, *dims: int, records: int = 70_000) -> list[TrialCon
 def test_variant_that_does_not_learn_is_stopped_deterministically(tmp_path: Path) -> None:
     seen = []
     for _ in range(2):
-        found = compare(settings(tmp_path, 0, 1), SystemClock(), threading.Event(), keep_all=False)
-        table = findings(found)
+        found = compare_trials(
+            settings(tmp_path, 0, 1), SystemClock(), threading.Event(), keep_all=False
+        )
+        table = rank_trials(found)
         assert table is not None
         seen.append(
             [(trial.name, trial.examples, trial.loss, trial.stopped) for trial in table.contenders]
@@ -107,7 +109,7 @@ def test_variant_that_does_not_learn_is_stopped_deterministically(tmp_path: Path
 
 def test_stopped_comparison_keeps_its_partial_results(tmp_path: Path) -> None:
     stop = threading.Event()
-    found = compare(
+    found = compare_trials(
         settings(tmp_path, 0, 0, records=500_000_000),
         SystemClock(),
         stop,
@@ -115,7 +117,7 @@ def test_stopped_comparison_keeps_its_partial_results(tmp_path: Path) -> None:
         on_progress=lambda looks: stop.set() if min(look.examples for look in looks) else None,
     )
     assert all(result.error is None for result in found)
-    assert findings(found) is not None
+    assert rank_trials(found) is not None
 
 
 @pytest.mark.parametrize(
@@ -159,10 +161,10 @@ def test_live_job_is_compared_on_its_history_from_scratch(
         label={"column": "click"},
         features=[{"name": "user", "kind": "categorical"}],
     )
-    settings = settings_of(
-        job_variants([job], [variation("model.dim=2,4")]), max_examples=None, keep_going=False
+    settings = trial_configs(
+        job_variants([job], [parse_variation("model.dim=2,4")]), max_examples=None, keep_going=False
     )
-    assert [title_of(name) for name in settings[0].plan.source.partitions()] == ["past.csv"]
+    assert [display_name(name) for name in settings[0].plan.source.partitions()] == ["past.csv"]
     assert [setting.plan.init_from for setting in settings] == [None, None]
     assert caplog.text.count("only stages.history") == caplog.text.count("train from scratch") == 1
 

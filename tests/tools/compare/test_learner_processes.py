@@ -18,12 +18,12 @@ from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.errors import RunError
 from trilith.ingest.errors import SourceError, UnusableDataError
 from trilith.job import load_job
-from trilith.job.planner import resolve
-from trilith.tools.compare.comparison import TrialConfig, compare, training_only
+from trilith.job.planner import resolve_plan
+from trilith.tools.compare.comparison import TrialConfig, compare_trials, training_only_plan
 from trilith.tools.compare.learner_processes import LearnerProcesses
 from trilith.tools.compare.learner_server import LearnerServer
-from trilith.tools.compare.packed_batches import pack, unpack
-from trilith.tools.compare.sent_stream import grouped
+from trilith.tools.compare.packed_batches import pack, unpack_batch
+from trilith.tools.compare.sent_stream import iter_groups
 from trilith.tools.compare.shared_batches import SharedTrialStream
 from trilith.worker.stream.reader import StreamRequest
 
@@ -55,16 +55,18 @@ def settings(folder: Path, **changes: Any) -> list[TrialConfig]:
         {("tables", "default", "optimizer"): {"kind": "ftrl", "alpha": a}}
         for a in (0.2, 0.19, 1e-6)
     ]
-    return [TrialConfig(str(n), resolve(load_job(job, changes=c))) for n, c in enumerate(rates)]
+    return [
+        TrialConfig(str(n), resolve_plan(load_job(job, changes=c))) for n, c in enumerate(rates)
+    ]
 
 
 def run(
     processes: LearnerProcesses | None, chosen: Sequence[TrialConfig], **options: Any
 ) -> list[TrialResult]:
     if processes is not None:
-        processes.compile([training_only(trial.plan) for trial in chosen])
+        processes.compile([training_only_plan(trial.plan) for trial in chosen])
     stop = options.pop("stop", threading.Event())
-    return compare(chosen, SystemClock(), stop, processes=processes, **options)
+    return compare_trials(chosen, SystemClock(), stop, processes=processes, **options)
 
 
 @pytest.mark.system
@@ -152,7 +154,7 @@ def test_packed_batch_round_trips(tmp_path: Path) -> None:
         source={"format": "synthetic", "records": 600},
         train={"batch_size": 100, "passes": 2, "metrics": {"group_by": ["device"]}},
     )
-    plan = training_only(resolve(load_job(job)))
+    plan = training_only_plan(resolve_plan(load_job(job)))
     stream = SharedTrialStream(plan, with_lookups=True)
     batches = stream.read(ManualClock(), StreamRequest(plan.source.partitions(), [{}]))
     count = 0
@@ -161,7 +163,7 @@ def test_packed_batch_round_trips(tmp_path: Path) -> None:
             continue
         count += 1
         packed = pickle.dumps(pack(prepared, plan.train.metrics.columns))
-        found = unpack(pickle.loads(packed))  # noqa: S301  # just written
+        found = unpack_batch(pickle.loads(packed))  # noqa: S301  # just written
         assert found.batch.spans == prepared.batch.spans
         assert found.records.columns.column("device") == prepared.records.columns.column("device")
         for name, column in prepared.batch.columns.items():
@@ -180,8 +182,8 @@ def test_data_before_an_error_is_not_lost() -> None:
         yield from range(5)
         raise ValueError("no more")
 
-    groups = grouped(items(), 2)
+    groups = iter_groups(items(), 2)
     assert [next(groups) for _ in range(3)] == [[0, 1], [2, 3], [4]]
     with pytest.raises(ValueError, match="no more"):
         next(groups)
-    assert list(grouped(iter(range(4)), 2)) == [[0, 1], [2, 3]]
+    assert list(iter_groups(iter(range(4)), 2)) == [[0, 1], [2, 3]]

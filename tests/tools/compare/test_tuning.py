@@ -11,8 +11,8 @@ from tests.e2e.jobs import write_job
 from trilith.cli.app import app
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.tools.compare.job_text import text_with
-from trilith.tools.compare.search_space import Dimension, dimension
+from trilith.tools.compare.job_text import apply_changes_to_text
+from trilith.tools.compare.search_space import Dimension, parse_dimension
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -35,16 +35,16 @@ train:
 
 
 def test_search_space_is_parsed_from_ranges_and_choices() -> None:
-    assert dimension("model.dim=4..32") == Dimension(
+    assert parse_dimension("model.dim=4..32") == Dimension(
         "model.dim", ("model", "dim"), (), 4, 32, is_whole=True
     )
-    rate = dimension("dense.optimizer.learning_rate=1e-3..0.1")
+    rate = parse_dimension("dense.optimizer.learning_rate=1e-3..0.1")
     assert (rate.low, rate.high, rate.is_whole, rate.by_ratio) == (0.001, 0.1, False, True)
-    assert dimension("model.kind=fm,deepfm").choices == ("fm", "deepfm")
+    assert parse_dimension("model.kind=fm,deepfm").choices == ("fm", "deepfm")
     with pytest.raises(JobFileError, match="a range must ascend"):
-        dimension("model.dim=32..4")
+        parse_dimension("model.dim=32..4")
     with pytest.raises(JobFileError, match="changes the stream"):
-        dimension("source.path=a,b")
+        parse_dimension("source.path=a,b")
 
 
 def test_the_job_file_keeps_its_comments_and_order() -> None:
@@ -53,7 +53,7 @@ def test_the_job_file_keeps_its_comments_and_order() -> None:
         ("features", "user", "ttl"): "3d",
         ("tables", "default", "optimizer"): {"kind": "adagrad", "learning_rate": 0.05},
     }
-    before, after = JOB.splitlines(), text_with(JOB, changes, "better").splitlines()
+    before, after = JOB.splitlines(), apply_changes_to_text(JOB, changes, "better").splitlines()
     assert after[0] == "# better"
     changed = {line for line in before if line not in after}
     assert changed == {
@@ -81,5 +81,5 @@ def test_tuning_writes_a_better_job_within_its_budget(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     assert "6 settings tried" in result.output
     tuned = load_job(tmp_path / "job-tuned.yaml").document
-    assert tuned.at(("tables", "default", "optimizer", "alpha")) > 1e-4
-    assert tuned.at(("features",)) == load_job(job).document.at(("features",))
+    assert tuned.value_at(("tables", "default", "optimizer", "alpha")) > 1e-4
+    assert tuned.value_at(("features",)) == load_job(job).document.value_at(("features",))

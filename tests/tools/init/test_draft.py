@@ -10,8 +10,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from trilith.job.data_notes.data_facts import data_facts
-from trilith.job.planner import resolve
+from trilith.job.data_notes.data_facts import profile_data
+from trilith.job.planner import resolve_plan
 from trilith.job.schema.job_file import parse_job
 from trilith.tools.init import job_text, sample
 from trilith.tools.init.draft import draft_job
@@ -42,19 +42,21 @@ def text(delimiter=",", header=tuple(BASE), rows=ROWS):
     return "".join(delimiter.join(row) + "\n" for row in ([header] if header else []) + rows)
 
 
-def checked(path, **options):
+def draft_and_validate(path, **options):
     """Return the draft, and the facts that validation finds with its job file."""
-    draft = job_text.placed(draft_job(str(path), Options(**options)), str(path), path.parent, "j")
-    job = parse_job(job_text.job_text(draft, "j", "job.yaml"), folder=path.parent)
-    facts = data_facts(resolve(job))
+    draft = job_text.add_paths(
+        draft_job(str(path), Options(**options)), str(path), path.parent, "j"
+    )
+    job = parse_job(job_text.render_job_file(draft, "j", "job.yaml"), folder=path.parent)
+    facts = profile_data(resolve_plan(job))
     assert facts.rejection is None
     return draft, facts
 
 
-def drafted(folder, columns, **options):
+def draft_from_columns(folder, columns, **options):
     path = folder / "log.parquet"
     pq.write_table(pa.table({k: v for k, v in (BASE | columns).items() if v is not None}), path)
-    return checked(path, **options)
+    return draft_and_validate(path, **options)
 
 
 def kinds(draft):
@@ -90,7 +92,7 @@ FILES = {
 @pytest.mark.parametrize("name", FILES)
 def test_every_format_gives_the_same_examples(tmp_path, name):
     (tmp_path / name).write_bytes(FILES[name])
-    draft, facts = checked(tmp_path / name)
+    draft, facts = draft_and_validate(tmp_path / name)
     assert (facts.examples, facts.positives, facts.first_us) == (N, Y.sum(), START * 10**6)
     assert list(kinds(draft).values()) == ["categorical", "numeric"]
     assert facts.columns[1].most == pytest.approx(BASE["price"].max())
@@ -101,7 +103,7 @@ def test_a_folder_has_its_hive_partitions_as_columns(tmp_path):
         (tmp_path / "log" / f"country={country}").mkdir(parents=True)
         (tmp_path / "log" / f"country={country}" / "part.csv").write_text(text(rows=rows))
     (tmp_path / "log" / "README.md").write_text("Two countries.\n")
-    draft, facts = checked(tmp_path / "log")
+    draft, facts = draft_and_validate(tmp_path / "log")
     assert (kinds(draft)["country"], facts.examples) == ("categorical", N)
 
 
@@ -113,7 +115,7 @@ def test_a_large_file_is_sampled_beyond_its_start(tmp_path, monkeypatch, name):
         (tmp_path / name).write_text("n,m\n" + "".join(f"{number},1\n" for number in numbers))
     else:
         pq.write_table(pa.table({"n": numbers}), tmp_path / name)
-    found = sample.sample_of(str(tmp_path / name), sample.FormatOptions())
+    found = sample.sample_data(str(tmp_path / name), sample.FormatOptions())
     assert not found.is_complete
     assert len(found.records) < 20_000
     assert int(found.records["n"][-1].as_py()) > 45_000
@@ -134,12 +136,12 @@ LABELS = {
 
 @pytest.mark.parametrize("name", LABELS)
 def test_every_label_encoding_gives_the_same_positives(tmp_path, name):
-    _, facts = drafted(tmp_path, {"clicked": LABELS[name]}, label="clicked")
+    _, facts = draft_from_columns(tmp_path, {"clicked": LABELS[name]}, label="clicked")
     assert (facts.examples, facts.positives) == (N, Y.sum())
 
 
 def test_numeric_label_is_inferred_as_regression(tmp_path):
-    _, facts = drafted(tmp_path, {"clicked": None}, label="price")
+    _, facts = draft_from_columns(tmp_path, {"clicked": None}, label="price")
     assert facts.mean_label == pytest.approx(BASE["price"].mean())
 
 
@@ -161,26 +163,26 @@ SLATES = {
 
 @pytest.mark.parametrize("name", SLATES)
 def test_slates_become_one_example_for_each_item(tmp_path, name):
-    draft, facts = drafted(tmp_path, SLATES[name] | {"next_read_time": BASE["price"]})
+    draft, facts = draft_from_columns(tmp_path, SLATES[name] | {"next_read_time": BASE["price"]})
     assert (facts.examples, facts.positives) == (3.5 * N, N)
     assert set(kinds(draft)) == {"user", "price", "item"}
 
 
 def test_a_log_without_a_label_is_explained(tmp_path):
     with pytest.raises(NoLabelError, match="give --user and --item"):
-        drafted(tmp_path, {"clicked": None})
+        draft_from_columns(tmp_path, {"clicked": None})
     with pytest.raises(NoLabelError, match="holds IDs"):
-        drafted(
+        draft_from_columns(
             tmp_path,
             {"clicked": None, "click_article_id": random(3).integers(99, size=N)},
             model="fm",
         )
     with pytest.raises(InitError, match="did you mean clicked"):
-        drafted(tmp_path, {}, label="clickd")
+        draft_from_columns(tmp_path, {}, label="clickd")
     with pytest.raises(InitError, match="such as clicked, liked"):
-        drafted(tmp_path, {"liked": Y[::-1]})
+        draft_from_columns(tmp_path, {"liked": Y[::-1]})
     with pytest.raises(InitError, match="same label"):
-        drafted(tmp_path, {"clicked": np.ones(N)}, label="clicked")
+        draft_from_columns(tmp_path, {"clicked": np.ones(N)}, label="clicked")
 
 
 HOURS = (1_704_067_200 + 3_600 * np.arange(N)).astype("M8[s]").tolist()
@@ -190,7 +192,9 @@ HOURS = (1_704_067_200 + 3_600 * np.arange(N)).astype("M8[s]").tolist()
     "pattern", ["%Y-%m-%dT%H:%M:%SZ", "%d/%m/%Y %H:%M", "%m/%d/%Y %I:%M %p", "%y%m%d%H", "%Y%m%d%H"]
 )
 def test_every_time_format_gives_the_same_timestamps(tmp_path, pattern):
-    draft, facts = drafted(tmp_path, {"ts": [hour.strftime(pattern) for hour in HOURS[::-1]]})
+    draft, facts = draft_from_columns(
+        tmp_path, {"ts": [hour.strftime(pattern) for hour in HOURS[::-1]]}
+    )
     assert (facts.first_us, facts.last_us) == (1_704_067_200e6, (1_704_067_200 + 599 * 3_600) * 1e6)
     assert draft.sections["source"]["order_by"] == "ts"
 
@@ -198,20 +202,25 @@ def test_every_time_format_gives_the_same_timestamps(tmp_path, pattern):
 def test_ambiguous_dates_need_a_format(tmp_path):
     dates = {"ts": [f"0{1 + row % 5}/0{1 + row % 7}/2024" for row in range(N)]}
     with pytest.raises(InitError, match="--time-format '%d/%m/%Y' or"):
-        drafted(tmp_path, dates)
-    assert drafted(tmp_path, dates, time_format="%m/%d/%Y")[1].usable == N
+        draft_from_columns(tmp_path, dates)
+    assert draft_from_columns(tmp_path, dates, time_format="%m/%d/%Y")[1].usable == N
 
 
 def test_other_time_columns_are_not_chosen_as_event_time(tmp_path):
     signup = START - random(4).integers(10**7, size=N)
-    draft, _ = drafted(tmp_path, {"signup_date": signup, "settled_at": BASE["ts"] + 3_600})
+    draft, _ = draft_from_columns(
+        tmp_path, {"signup_date": signup, "settled_at": BASE["ts"] + 3_600}
+    )
     assert draft.sections["event_time"] == {"column": "ts"}
     assert "order_by" not in draft.sections["source"]
     assert {entry.column: entry.is_leak for entry in draft.left_out} == {
         "signup_date": False,
         "settled_at": True,
     }
-    assert "event_time" not in drafted(tmp_path, {"ts": None, "signup_date": signup})[0].sections
+    assert (
+        "event_time"
+        not in draft_from_columns(tmp_path, {"ts": None, "signup_date": signup})[0].sections
+    )
 
 
 def test_feature_kinds_are_inferred(tmp_path):
@@ -231,7 +240,7 @@ def test_feature_kinds_are_inferred(tmp_path):
         "picture": random(8).random((N, 3)).tolist(),
         "no: {1..3}": random(9).choice(["a", "b"], N),
     }
-    draft, facts = drafted(tmp_path, columns)
+    draft, facts = draft_from_columns(tmp_path, columns)
     assert facts.usable == N
     assert {entry.column for entry in draft.left_out} == {"row", "token", "constant", "empty"}
     assert kinds(draft) == {
@@ -263,7 +272,7 @@ HONEST = {
 
 
 def test_leaking_features_are_excluded_and_strong_features_are_kept(tmp_path):
-    draft, _ = drafted(tmp_path, LEAKS | HONEST, label="clicked")
+    draft, _ = draft_from_columns(tmp_path, LEAKS | HONEST, label="clicked")
     assert {entry.column for entry in draft.left_out if entry.is_leak} == set(LEAKS)
     assert set(kinds(draft)) == {"user", "price", *HONEST}
     assert any(note.startswith("affinity alone predicts") for note in draft.notes)
@@ -273,12 +282,12 @@ def test_rating_and_its_thresholded_label_are_detected_as_leaks(tmp_path):
     stars = random(3).integers(1, 6, N)
     columns = {"clicked": None, "grade": stars, "good": stars >= 3}
     for label, other in (("grade", "good"), ("good", "grade")):
-        draft, _ = drafted(tmp_path, columns, label=label)
+        draft, _ = draft_from_columns(tmp_path, columns, label=label)
         assert [(entry.column, entry.is_leak) for entry in draft.left_out] == [(other, True)]
 
 
 def test_options_override_inferred_settings(tmp_path):
-    draft, _ = drafted(
+    draft, _ = draft_from_columns(
         tmp_path,
         {"copy": Y},
         time="none",

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tests.tools.init.test_draft import checked, kinds
+from tests.tools.init.test_draft import draft_and_validate, kinds
 from trilith.tools.init.errors import InitError
 
 pytestmark = pytest.mark.system
@@ -19,10 +19,10 @@ LOG = {"ts": 1_700_000_000 + 600 * np.arange(N), "user": USERS, "item": ITEMS}
 TYPES = RNG.choice(["view", "addToCart", "purchase", "remove_from_cart", "zoom"], N)
 
 
-def drafted(folder, columns, **options):
+def draft_from_columns(folder, columns, **options):
     path = folder / "log.parquet"
     pq.write_table(pa.table({k: v for k, v in (LOG | columns).items() if v is not None}), path)
-    draft, facts = checked(path, **options)
+    draft, facts = draft_and_validate(path, **options)
     assert facts.examples == N
     return draft
 
@@ -42,14 +42,14 @@ def drafted(folder, columns, **options):
 def test_the_user_and_the_item_are_found_by_name(tmp_path, user, item, others):
     columns = dict.fromkeys(others, np.arange(N) % 200) | {"user": None, "item": None}
     columns |= {item: [f"i{item}" for item in ITEMS], user: USERS}
-    model = drafted(tmp_path, columns).sections["model"]
+    model = draft_from_columns(tmp_path, columns).sections["model"]
     assert model == {"kind": "recommender", "user": user, "item": item, "repeats": False}
 
 
 def test_columns_without_names_are_taken_in_order(tmp_path):
     path = tmp_path / "log.csv"
     path.write_text("".join(f"u{a},i{b}\n" for a, b in zip(USERS, ITEMS, strict=True)))
-    draft, _ = checked(path)
+    draft, _ = draft_and_validate(path)
     assert (draft.sections["model"]["user"], draft.item) == ("c1", "c2")
     assert draft.sections["event_time"] == {"records_per_s": 1}
     assert "c1 is the user" in draft.notes[0]
@@ -63,35 +63,38 @@ def test_only_columns_that_describe_the_item_are_attributes(tmp_path):
         "name": [f"n{item}" for item in ITEMS],
         "country": np.where(USERS % 30, "DE", "FR"),
     }
-    draft = drafted(tmp_path, columns)
+    draft = draft_from_columns(tmp_path, columns)
     attributes = {"brand": "categorical", "tags": "multi_valued", "price": "numeric"}
     assert kinds(draft) == {"user": "categorical", "item": "categorical"} | attributes
-    draft = drafted(tmp_path, columns, keep=["name"], drop=["brand"])
+    draft = draft_from_columns(tmp_path, columns, keep=["name"], drop=["brand"])
     assert {entry.column for entry in draft.left_out} == {"brand", "country"}
 
 
 def test_an_anonymous_id_is_the_guest_if_users_are_missing(tmp_path):
     guests = {"anonymousId": [f"a{user}" for user in USERS]}
-    assert "guest" not in drafted(tmp_path, guests).sections["model"]
-    draft = drafted(tmp_path, guests | {"user": pa.array(USERS, mask=ITEMS % 3 == 0)})
+    assert "guest" not in draft_from_columns(tmp_path, guests).sections["model"]
+    draft = draft_from_columns(tmp_path, guests | {"user": pa.array(USERS, mask=ITEMS % 3 == 0)})
     assert (draft.sections["model"]["guest"], draft.notes) == ("anonymousId", [])
 
 
 def test_event_types_get_weights(tmp_path):
-    draft = drafted(tmp_path, {"event_type": TYPES})
+    draft = draft_from_columns(tmp_path, {"event_type": TYPES})
     usual = {"view": 1, "addToCart": 3, "purchase": 5, "remove_from_cart": 0, "zoom": 1}
     assert draft.sections["model"]["weights"] == usual
     assert "weight 1: zoom" in draft.notes[0]
-    draft = drafted(tmp_path, {"event_type": TYPES}, weights={"zoom": 2})
+    draft = draft_from_columns(tmp_path, {"event_type": TYPES}, weights={"zoom": 2})
     assert (draft.sections["model"]["weights"], draft.notes) == (usual | {"zoom": 2}, [])
-    assert "event" not in drafted(tmp_path, {"event_type": TYPES}, event="none").sections["model"]
+    assert (
+        "event"
+        not in draft_from_columns(tmp_path, {"event_type": TYPES}, event="none").sections["model"]
+    )
 
 
 def test_no_refund_dislike_or_unclear_order_counts_as_a_purchase(tmp_path):
     usual = {"Order Completed": 5, "Product Added to Wishlist": 3, "Order Refunded": 0}
     usual |= {"order_declined": 0, "unsaved": 0, "disliked": -1, "thumbs_down": -1}
     columns = {"event": np.resize([*usual], N), "Menge": np.resize([1, 2, 12, 30, 7, -2], N)}
-    draft = drafted(tmp_path, columns, model="recommender")
+    draft = draft_from_columns(tmp_path, columns, model="recommender")
     assert draft.sections["model"]["weights"] == usual
     assert "weight 0: order_declined; give --weight" in draft.notes[0]
     assert "Menge is negative in 100" in draft.notes[1]
@@ -100,7 +103,7 @@ def test_no_refund_dislike_or_unclear_order_counts_as_a_purchase(tmp_path):
 def test_order_fields_are_not_attributes_if_most_users_are_missing(tmp_path):
     columns = {"user": pa.array(USERS, mask=USERS % 3 > 0), "total_price": USERS * 1.5}
     columns["city"] = [f"c{user % 4}" for user in USERS]
-    draft = drafted(tmp_path, columns, model="recommender")
+    draft = draft_from_columns(tmp_path, columns, model="recommender")
     assert {*kinds(draft)} == {"user", "item"}
     assert "--guest" in draft.notes[0]
 
@@ -108,7 +111,7 @@ def test_order_fields_are_not_attributes_if_most_users_are_missing(tmp_path):
 def test_time_of_day_is_not_inferred_as_an_id(tmp_path):
     lines = (f"2024-03-{1 + n // 99:02},9:{n % 60:02}:00,{n // 3},i{n % 7}\n" for n in range(N))
     (tmp_path / "log.csv").write_text("".join(lines))
-    draft, _ = checked(tmp_path / "log.csv")
+    draft, _ = draft_and_validate(tmp_path / "log.csv")
     assert (draft.sections["model"]["user"], draft.item) == ("c3", "c4")
     assert "c1 has no time of day" in draft.notes[1]
 
@@ -124,27 +127,34 @@ def test_time_of_day_is_not_inferred_as_an_id(tmp_path):
 def test_baskets_and_unclear_columns_need_options(tmp_path, line):
     (tmp_path / "log.csv").write_text("\n".join(map(line, range(N))))
     with pytest.raises(InitError, match="give --user and --item"):
-        checked(tmp_path / "log.csv")
+        draft_and_validate(tmp_path / "log.csv")
 
 
 @pytest.mark.parametrize("name", ["time", "created", "event_time"])
 def test_serial_dates_are_parsed_under_any_time_column_name(tmp_path, name):
-    draft = drafted(tmp_path, {"ts": None, name: 46_000 - np.arange(N) / 7})
+    draft = draft_from_columns(tmp_path, {"ts": None, name: 46_000 - np.arange(N) / 7})
     assert draft.sections["event_time"] == {"column": name, "unit": "excel"}
 
 
 def test_revisits_count_as_repeats_but_reloads_do_not(tmp_path):
     reloads = {"user": USERS[np.arange(N) // 2], "item": ITEMS[np.arange(N) // 2]}
-    assert not drafted(tmp_path, reloads).sections["model"]["repeats"]
-    assert drafted(tmp_path, {"user": USERS % 10}).sections["model"]["repeats"]
-    assert not drafted(tmp_path, {"user": USERS % 10}, repeats=False).sections["model"]["repeats"]
+    assert not draft_from_columns(tmp_path, reloads).sections["model"]["repeats"]
+    assert draft_from_columns(tmp_path, {"user": USERS % 10}).sections["model"]["repeats"]
+    assert not draft_from_columns(tmp_path, {"user": USERS % 10}, repeats=False).sections["model"][
+        "repeats"
+    ]
 
 
 def test_ratings_become_a_recommender_on_request(tmp_path):
     ratings = {"rating": 1 + np.arange(N) % 5}
-    assert drafted(tmp_path, ratings).label is not None
-    assert set(kinds(drafted(tmp_path, ratings, model="recommender"))) == {"user", "item"}
-    model = drafted(tmp_path, ratings, event="rating", weights={"1": 0}).sections["model"]
+    assert draft_from_columns(tmp_path, ratings).label is not None
+    assert set(kinds(draft_from_columns(tmp_path, ratings, model="recommender"))) == {
+        "user",
+        "item",
+    }
+    model = draft_from_columns(tmp_path, ratings, event="rating", weights={"1": 0}).sections[
+        "model"
+    ]
     assert model["weights"] == {"1": 0, "2": 1, "3": 1, "4": 1, "5": 1}
 
 
@@ -162,4 +172,4 @@ def test_ratings_become_a_recommender_on_request(tmp_path):
 )
 def test_errors_name_the_option(tmp_path, columns, options, message):
     with pytest.raises(InitError, match=message):
-        drafted(tmp_path, columns, **options)
+        draft_from_columns(tmp_path, columns, **options)

@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from experiments.guard import clean_month, poisoned
+from experiments.guard import clean_month, run_poisoned
 from experiments.observed_stream import COLUMNS, POISONS, WINDOW_S, Season, Stream
 from trilith.worker.errors import GuardError
 from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
@@ -28,7 +28,7 @@ def test_clean_stream_never_triggers_the_guard(seed: int) -> None:
 
 @pytest.mark.parametrize("poison", POISONS)
 def test_bad_data_triggers_a_hold_within_one_window_until_it_ends(poison: str) -> None:
-    outcome = poisoned((1, poison), Season(), (0.2, 0.25), SETTINGS.warm_up_s, 3 * WINDOW_S)
+    outcome = run_poisoned((1, poison), Season(), (0.2, 0.25), SETTINGS.warm_up_s, 3 * WINDOW_S)
     assert outcome.alarms == []
     assert outcome.held_s is not None
     assert outcome.held_s <= WINDOW_S
@@ -40,7 +40,7 @@ def test_bad_data_triggers_a_hold_within_one_window_until_it_ends(poison: str) -
 def trained(windows: int = 60) -> tuple[Guard, Stream]:
     guard, stream = Guard(COLUMNS, SETTINGS), Stream(Season(day=1.0, bursts=0.0), 1)
     for number in range(1, windows):
-        assert not guard.close(number, stream.observe(stream.at(0.5), WINDOW_S))
+        assert not guard.close_window(number, stream.observe(stream.at(0.5), WINDOW_S))
     return guard, stream
 
 
@@ -49,8 +49,10 @@ def test_restored_guard_makes_the_same_decisions() -> None:
     other = Guard(COLUMNS, SETTINGS)
     restore_guard(other, encode_guard(guard))
     bad = stream.observe(POISONS["labels flipped"](stream.at(0.5)), WINDOW_S)
-    found = guard.close(60, bad)
-    assert [alarm.figure for alarm in found] == [alarm.figure for alarm in other.close(60, bad)]
+    found = guard.close_window(60, bad)
+    assert [alarm.figure for alarm in found] == [
+        alarm.figure for alarm in other.close_window(60, bad)
+    ]
     assert "positive labels: 9" in str(found[0])
 
 
@@ -70,26 +72,26 @@ def test_accepted_change_becomes_the_new_baseline() -> None:
     guard, stream = trained()
 
     flipped = POISONS["labels flipped"](stream.at(0.5))
-    assert guard.close(60, stream.observe(flipped, WINDOW_S))
-    assert guard.close(61, stream.observe(flipped, WINDOW_S))
-    guard.accept()
+    assert guard.close_window(60, stream.observe(flipped, WINDOW_S))
+    assert guard.close_window(61, stream.observe(flipped, WINDOW_S))
+    guard.accept_as_normal()
     for number in range(62, 80):
-        assert guard.close(number, stream.observe(flipped, WINDOW_S)) == ()
-    assert guard.close(80, stream.observe(POISONS["NaNs"](flipped), WINDOW_S))
+        assert guard.close_window(number, stream.observe(flipped, WINDOW_S)) == ()
+    assert guard.close_window(80, stream.observe(POISONS["NaNs"](flipped), WINDOW_S))
 
 
 def test_guard_raises_no_alarm_before_it_has_a_baseline() -> None:
     guard, stream = trained(20)
     bad = stream.observe(POISONS["labels flipped"](stream.at(0.5)), WINDOW_S)
-    assert guard.look(20, bad) == guard.close(20, bad) == ()
+    assert guard.check_window(20, bad) == guard.close_window(20, bad) == ()
     assert np.isfinite(bad.sums).all()
 
 
 def test_unobserved_windows_are_not_treated_as_an_upstream_outage() -> None:
     guard, stream = trained()
     nothing = stream.observe(POISONS["upstream stop"](stream.at(0.5)), WINDOW_S)
-    assert guard.look(75, nothing, 0.1) == ()
-    assert guard.look(75, nothing, 0.95)
+    assert guard.check_window(75, nothing, 0.1) == ()
+    assert guard.check_window(75, nothing, 0.95)
 
 
 def test_overlapping_sales_raise_no_alarm() -> None:
@@ -97,19 +99,19 @@ def test_overlapping_sales_raise_no_alarm() -> None:
     usual = stream.at(0.5)
     for number, times in enumerate([4, 4, 14, 14, 14], start=60):
         crowd = replace(usual, rate=times * usual.rate)
-        assert guard.close(number, stream.observe(crowd, WINDOW_S)) == ()
+        assert guard.close_window(number, stream.observe(crowd, WINDOW_S)) == ()
     crowd = replace(usual, rate=140 * usual.rate)
-    assert guard.close(65, stream.observe(crowd, WINDOW_S))
+    assert guard.close_window(65, stream.observe(crowd, WINDOW_S))
 
 
 def test_high_volume_alarm_persists_when_the_hourly_baseline_changes() -> None:
     rates = RateGuard()
     for number, most in enumerate([1_000.0, 1_000.0, 1_600.0]):
         usual = UsualRate(fewest=most / 2, middle=most, most=most)
-        is_out, _ = rates.close(number, 10_000 if number else most, usual)
+        is_out, _ = rates.close_window(number, 10_000 if number else most, usual)
         assert is_out == bool(number)
     # By itself, it would be none.
-    assert not RateGuard().close(0, 10_000, usual)[0]
+    assert not RateGuard().close_window(0, 10_000, usual)[0]
 
 
 def test_fault_right_after_warm_up_is_detected_even_with_small_windows():
@@ -118,11 +120,11 @@ def test_fault_right_after_warm_up_is_detected_even_with_small_windows():
     guard = Guard(COLUMNS, replace(SETTINGS, warm_up_s=62 * WINDOW_S))
     number = 1
     while not guard.is_ready(number):
-        assert not guard.close(number, stream.observe(usual, WINDOW_S))
+        assert not guard.close_window(number, stream.observe(usual, WINDOW_S))
         number += 1
     flipped = POISONS["labels flipped"](replace(usual, rate=400 / WINDOW_S))
     assert "label" in [
-        alarm.figure for alarm in guard.close(number, stream.observe(flipped, WINDOW_S))
+        alarm.figure for alarm in guard.close_window(number, stream.observe(flipped, WINDOW_S))
     ]
 
 
@@ -134,12 +136,12 @@ def served(seen, *, times=1.0):
 def test_bad_served_predictions_raise_an_alarm_that_discards_no_data():
     guard, stream = Guard(COLUMNS, SETTINGS), Stream(Season(day=1.0, bursts=0.0), 1)
     for number in range(1, 60):
-        assert not guard.close(number, served(stream.observe(stream.at(0.5), WINDOW_S)))
+        assert not guard.close_window(number, served(stream.observe(stream.at(0.5), WINDOW_S)))
     bad = served(stream.observe(stream.at(0.5), WINDOW_S), times=3.0)
-    [alarm] = guard.close(60, bad)
+    [alarm] = guard.close_window(60, bad)
     assert "served predictions" in str(alarm)
     assert not guard.has_bad_data
-    assert not guard.close(61, bad.without_served())
+    assert not guard.close_window(61, bad.without_served())
 
 
 def test_a_baseline_without_the_served_metrics_is_restored():
@@ -157,5 +159,5 @@ def test_a_baseline_without_the_served_metrics_is_restored():
     other = Guard(COLUMNS, SETTINGS)
     other.load(state)
     assert other.to_dict()["history"]["figures"] == guard.to_dict()["history"]["figures"]
-    assert not other.close(60, served(stream.observe(stream.at(0.5), WINDOW_S)))
-    assert other.close(61, stream.observe(POISONS["NaNs"](stream.at(0.5)), WINDOW_S))
+    assert not other.close_window(60, served(stream.observe(stream.at(0.5), WINDOW_S)))
+    assert other.close_window(61, stream.observe(POISONS["NaNs"](stream.at(0.5)), WINDOW_S))

@@ -11,7 +11,7 @@ from trilith.model.loss import LOSSES, Loss
 from trilith.model.stages.normalized import QUANTILES
 from trilith.model.stages.platt import SCALING
 from trilith.model.stages.tiers import BASE
-from trilith.worker.guard.observation import MISSING, ObservedColumns, Sums
+from trilith.worker.guard.observation import MISSING, ObservedColumns, WindowTotals
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection
 from trilith.worker.guard.windows import GuardWindows
@@ -47,16 +47,16 @@ def observer() -> StreamObserver:
 def test_every_example_is_counted_in_its_window() -> None:
     own = observer()
     own.observe(batch(101.0, 30), np.full(30, 0.25, np.float32), {"w": np.full(4, 0.5, np.float32)})
-    own.reject(7)
+    own.record_rejected(7)
     own.observe(batch(109.5, 40), np.full(40, 0.25, np.float32), None)
     # What comes late belongs to the window of now.
     own.observe(batch(102.0, 10), np.full(10, 0.25, np.float32), None)
-    found = own.observed()
+    found = own.snapshot()
     assert found.clock_us == int(109.5 * S) + 39 * S // 40
     assert sorted(found.windows) == [10, 11]
     first, later = found.windows[10], found.windows[11]
-    assert (first.examples, later.examples) == (50, 30)
-    sums = Sums(*first.sums.tolist())
+    assert (first.example_count, later.example_count) == (50, 30)
+    sums = WindowTotals(*first.sums.tolist())
     assert (sums.sample, sums.rejected, sums.labels) == (50, 7, 17)
     assert sums.predictions == 12.5
     assert np.isclose(sums.losses, -(17 * np.log(0.25) + 33 * np.log(0.75)))
@@ -72,7 +72,7 @@ def test_new_ids_are_reported_only_after_enough_history() -> None:
     for second in range(0, 60, 5):
         users = 5 if second < 40 else 9
         own.observe(batch(1_000 + second, 50, users=users), np.full(50, 0.5, np.float32), None)
-        windows = own.observed().windows
+        windows = own.snapshot().windows
     reported = {number: tuple(seen.unseen[0]) for number, seen in windows.items()}
     assert reported[101] == (0, 0)
     assert reported[103] == (100, 0)
@@ -83,9 +83,12 @@ def test_new_ids_are_reported_only_after_enough_history() -> None:
 def test_reported_state_is_not_mutated_later() -> None:
     own = observer()
     own.observe(batch(101.0, 30), np.full(30, 0.5, np.float32), None)
-    reported = own.observed()
+    reported = own.snapshot()
     own.observe(batch(102.0, 30), np.full(30, 0.5, np.float32), None)
-    assert (reported.windows[10].examples, own.observed().windows[10].examples) == (30, 60)
+    assert (reported.windows[10].example_count, own.snapshot().windows[10].example_count) == (
+        30,
+        60,
+    )
 
 
 def test_window_closes_once_all_workers_have_passed_it() -> None:
@@ -95,37 +98,39 @@ def test_window_closes_once_all_workers_have_passed_it() -> None:
     def learn(name: str, second: float) -> list[tuple[int, float]]:
         own = workers[name]
         own.observe(batch(second, 20), np.full(20, 0.5, np.float32), None)
-        windows.record(name, own.observed())
-        return [(number, seen.examples) for number, seen in windows.closed(workers)]
+        windows.record(name, own.snapshot())
+        return [
+            (number, seen.example_count) for number, seen in windows.take_closed_windows(workers)
+        ]
 
     assert learn("a", 101) == learn("b", 101) == []
     assert learn("a", 112) == learn("b", 113) == []
     assert learn("a", 121) == []
-    opened = windows.open(workers)
+    opened = windows.current_window(workers)
     assert opened is not None
-    assert (opened[0], opened[1].examples, round(opened[2], 1)) == (11, 40, 0.4)
+    assert (opened[0], opened[1].example_count, round(opened[2], 1)) == (11, 40, 0.4)
     assert learn("b", 122) == [(11, 40)]
     # One that stands is not waited for beyond a window, and one that waits for records has none.
     assert learn("a", 145) == [(12, 40)]
     # Whoever looks again only after a minute was paused, and cannot say that nothing came.
-    windows.wait("a", 60.0)
-    assert [number for number, _ in windows.closed({"a": None})] == [13]
+    windows.add_idle_time("a", 60.0)
+    assert [number for number, _ in windows.take_closed_windows({"a": None})] == [13]
     for _ in range(28):
-        windows.wait("a", 1.0)
-    assert [number for number, _ in windows.closed({"a": None})] == [14, 15, 16]
+        windows.add_idle_time("a", 1.0)
+    assert [number for number, _ in windows.take_closed_windows({"a": None})] == [14, 15, 16]
 
 
 @pytest.mark.parametrize("loss", LOSSES.values(), ids=lambda loss: loss.name)
 def test_stream_statistics_are_excluded_from_the_gradient_norm(loss: Loss) -> None:
     """However large: else a calibrated model, or one of another loss, has alarms about its gradients."""
     own = observer()
-    own.begin()
+    own.reset()
     kept = (QUANTILES, BASE, SCALING, loss.variable)
     gradients = {name: np.full(4, 1e6, np.float32) for name in kept}
     gradients["linear"] = np.array([3.0, 4.0], np.float32)
     own.observe(batch(100.0, 40), np.full(40, 0.25, np.float32), gradients)
-    (window,) = own.observed().windows.values()
-    sums = Sums(*window.sums.tolist())
+    (window,) = own.snapshot().windows.values()
+    sums = WindowTotals(*window.sums.tolist())
     assert sums.gradients == 1
     assert np.isclose(sums.norms, np.log(5.0))
 
@@ -136,5 +141,5 @@ def test_a_slow_stream_is_sampled_in_full_and_a_fast_one_within_the_budget():
     for _ in range(20):
         slow.observe(batch(101.0, 300), predictions, None)
         fast.observe(batch(101.0, 300), predictions, None)
-    assert slow.observed().windows[10].sample == 6_000
-    assert 1_000 < fast.observed().windows[10].sample <= 2_000
+    assert slow.snapshot().windows[10].sampled_count == 6_000
+    assert 1_000 < fast.snapshot().windows[10].sampled_count <= 2_000

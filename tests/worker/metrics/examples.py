@@ -28,7 +28,7 @@ def examples(seed: int, n: int) -> tuple[F32, F32, I64, list[str]]:
     return p, y, t, g
 
 
-def fed(
+def metrics_from_examples(
     spec: MetricsSpec, seed: int, n: int, cuts: list[int], order: I64 | None = None
 ) -> ProgressiveMetrics:
     """Metrics of such examples, given in parts. order: of the examples."""

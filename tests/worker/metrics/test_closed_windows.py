@@ -35,8 +35,8 @@ def test_columnar_sums_match_per_window_sums(kind: str, seed: int) -> None:
         numbers = random.choice(12, random.integers(0, 13), replace=False).tolist()
         windows = {number: random_sums(random, kind) for number in numbers}
         for number, sums in windows.items():
-            expected[number] = expected[number].plus(sums) if number in expected else sums
-        found = found.plus(ClosedWindows.of(windows, of_numbers=of_numbers))
+            expected[number] = expected[number].merged_with(sums) if number in expected else sums
+        found = found.merged_with(ClosedWindows.from_windows(windows, of_numbers=of_numbers))
         assert found.sums() == expected
     loaded = ClosedWindows.load(found.to_dict(), of_numbers=of_numbers)
     for number, sums in expected.items():
@@ -60,7 +60,7 @@ def test_metrics_stay_correct_beyond_a_trillion_examples(window_s: float) -> Non
 
     def figures() -> list[float | None]:
         ranking, window = metrics.ranking(), metrics.windows()[0]
-        sets = metrics.totals(), window.metrics, metrics.groups("g")["1"]
+        sets = metrics.totals(), window.metrics, metrics.metrics_by_group("g")["1"]
         found = [value for summary in sets for value in (summary.log_loss, summary.calibration)]
         return [*found, ranking.gauc, ranking.ndcg, *ranking.others, window.ranking.gauc]
 

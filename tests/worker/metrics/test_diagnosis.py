@@ -9,9 +9,9 @@ import pytest
 
 from tests.cluster.status_page.synthetic import job_at
 from tests.worker.counted import Page, Stream
-from trilith.cluster.status_page.health import problems_of
+from trilith.cluster.status_page.health import find_problems
 from trilith.job.training_setup import training_setup
-from trilith.worker.metrics.diagnosis import underperformance
+from trilith.worker.metrics.diagnosis import diagnose_underperformance
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
@@ -50,7 +50,7 @@ GOOD, NOISY, OVERCONFIDENT, BIASED = (1, 0, 0), (0, 1, 0), (6, 0, 0), (1, 0, 2)
     ],
 )
 def test_only_sustained_and_current_underperformance_is_reported(hours, is_reported):
-    found = underperformance(
+    found = diagnose_underperformance(
         measured(*hours), WorkerSkew(), training_setup(plan(), in_one_process=True)
     )
     assert (found is not None) == is_reported
@@ -68,14 +68,14 @@ def test_only_sustained_and_current_underperformance_is_reported(hours, is_repor
     ],
 )
 def test_likely_cause_comes_with_a_suggested_fix(hour, skew, options, advice):
-    found = underperformance(
+    found = diagnose_underperformance(
         measured(*[hour] * 6), skew, training_setup(plan(**options), in_one_process=True)
     )
     assert advice in found.cause
 
 
 def test_cluster_job_is_also_advised_to_train_in_batches():
-    found = underperformance(
+    found = diagnose_underperformance(
         measured(*[NOISY] * 6), WorkerSkew(), training_setup(plan(), in_one_process=False)
     )
     assert "train.grain: batch" in found.cause
@@ -87,19 +87,19 @@ def test_high_staleness_is_diagnosed_and_the_status_page_warns():
     metrics, skew = measured(*[NOISY] * 6), WorkerSkew(16)
     assert (
         "staleness"
-        not in underperformance(
+        not in diagnose_underperformance(
             metrics,
             skew,
             training_setup(pipelined, in_one_process=True, staleness=pipelined.cluster.staleness),
         ).cause
     )
-    found = underperformance(
+    found = diagnose_underperformance(
         metrics,
         skew,
         training_setup(pipelined, in_one_process=False, staleness=pipelined.cluster.staleness),
     )
     assert "cluster.staleness" in found.cause
     job = replace(job_at(100, np.random.default_rng(1)), underperformance=found)
-    [problem] = [problem for problem in problems_of(job) if problem.kind == "quality"]
+    [problem] = [problem for problem in find_problems(job) if problem.kind == "quality"]
     assert "above the base-rate baseline over the last 50,000 examples" in problem.text
     assert found.cause in problem.advice

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from trilith.worker.metrics.heads import HeadMetrics
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.metrics.summary import together
+from trilith.worker.metrics.summary import combine_summaries
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
@@ -61,7 +61,7 @@ def test_regression_metrics_match_their_definitions() -> None:
     assert (total.auc, total.log_loss, metrics.ranking(), metrics.freshness()) == (None,) * 4
 
 
-def close(first: MetricSummary, other: MetricSummary) -> bool:
+def is_close(first: MetricSummary, other: MetricSummary) -> bool:
     return first.to_dict() == pytest.approx(other.to_dict(), rel=1e-9)
 
 
@@ -82,13 +82,18 @@ def test_regression_metrics_are_independent_of_how_data_is_split(
         merged.merge(part)
         saved = ProgressiveMetrics.from_dict(msgpack.unpackb(msgpack.packb(saved.to_dict())), SPEC)
     for other in (merged, saved):
-        assert close(other.totals(), whole.totals())
+        assert is_close(other.totals(), whole.totals())
         assert all(
-            close(window.metrics, same.metrics) and window.closed == same.closed
+            is_close(window.metrics, same.metrics) and window.closed == same.closed
             for window, same in zip(other.windows(), whole.windows(), strict=True)
         )
-        assert all(close(summary, whole.groups("g")[g]) for g, summary in other.groups("g").items())
-    assert close(together([window.metrics for window in whole.windows()]), whole.totals())
+        assert all(
+            is_close(summary, whole.metrics_by_group("g")[g])
+            for g, summary in other.metrics_by_group("g").items()
+        )
+    assert is_close(
+        combine_summaries([window.metrics for window in whole.windows()]), whole.totals()
+    )
 
 
 def test_non_finite_values_are_counted_as_invalid() -> None:
@@ -131,6 +136,6 @@ def test_metrics_of_each_label_are_independent_of_other_labels() -> None:
         alone.update(predictions[given, head], both[given, head], times[given], {"g": own})
         for several in (metrics, restored):
             head_metrics = several if head == 0 else several.others[name]
-            assert close(head_metrics.totals(), alone.totals())
+            assert is_close(head_metrics.totals(), alone.totals())
             assert head_metrics.totals().examples == len(given)
             assert head_metrics.invalid == 0

@@ -10,11 +10,11 @@ import pytest
 
 from trilith.worker.metrics.auc import exact_auc
 from trilith.worker.metrics.popularity import _CAPACITY, Popularity
-from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics, carried_state
-from trilith.worker.metrics.verdict import verdict_on
+from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics, carry_over_state
+from trilith.worker.metrics.verdict import judge_job
 
 if TYPE_CHECKING:
-    from trilith.worker.metrics.summary import PlainOrder
+    from trilith.worker.metrics.summary import PopularityBaseline
 
 SPEC = MetricsSpec(impressions=True, shown="item")
 SECOND = 1_000_000
@@ -46,8 +46,8 @@ def count(metrics: ProgressiveMetrics, shown: Pages, score: float | None = 0.5) 
         )
 
 
-def plain(metrics: ProgressiveMetrics) -> PlainOrder:
-    found = metrics.plain_order()
+def baseline_order(metrics: ProgressiveMetrics) -> PopularityBaseline:
+    found = metrics.popular_baseline()
     assert found is not None
     return found
 
@@ -88,7 +88,7 @@ def test_counts_of_several_workers_merge_exactly() -> None:
         for number in order:
             merged.merge(per_worker[number])
         states.append(merged)
-    assert plain(states[0]) == plain(states[1])
+    assert baseline_order(states[0]) == baseline_order(states[1])
     first, other = (Popularity() for _ in range(2))
     for state, into in zip(states, (first, other), strict=True):
         into.load(state.to_dict()["popularity"])
@@ -117,7 +117,7 @@ def test_resuming_from_a_saved_state_gives_the_same_metrics() -> None:
     count(first, shown[:80])
     second = ProgressiveMetrics.from_dict(first.to_dict(), SPEC)
     count(second, shown[80:])
-    assert plain(second) == plain(whole)
+    assert baseline_order(second) == baseline_order(whole)
     assert second.to_dict() == whole.to_dict()
 
 
@@ -126,11 +126,11 @@ def test_worker_with_fresh_metrics_inherits_the_click_counts() -> None:
     whole, first, second = (ProgressiveMetrics(SPEC) for _ in range(3))
     count(whole, shown)
     count(first, shown[:80])
-    second.begin_after(carried_state(first.to_dict()))
+    second.reset_after(carry_over_state(first.to_dict()))
     assert second.totals().examples == 0
     count(second, shown[80:])
     first.merge(second)
-    assert plain(first) == plain(whole)
+    assert baseline_order(first) == baseline_order(whole)
     assert first.to_dict()["popularity"] == whole.to_dict()["popularity"]
 
 
@@ -138,13 +138,13 @@ def test_state_without_popularity_loads_and_starts_the_baseline() -> None:
     shown = pages(6, 100)
     older = ProgressiveMetrics(replace(SPEC, shown=None))
     count(older, shown)
-    assert older.plain_order() is None
+    assert older.popular_baseline() is None
     metrics = ProgressiveMetrics(SPEC)
     assert metrics.restore(older.to_dict()) == []
     assert metrics.totals() == older.totals()
-    assert metrics.plain_order() is None
+    assert metrics.popular_baseline() is None
     count(metrics, shown)
-    assert plain(metrics).gauc is not None
+    assert baseline_order(metrics).gauc is not None
     assert older.restore(metrics.to_dict()) == []
 
 
@@ -172,8 +172,8 @@ def test_verdict_is_good_only_if_the_model_beats_the_popularity_baseline() -> No
     count(good, shown, None)
     rate = np.mean([clicked for *_, clicks in shown for clicked in clicks])
     count(bad, shown, float(rate))
-    assert verdict_on(good).good is True
-    assert "Ranks slates better than the click" in verdict_on(good).text
-    verdict = verdict_on(bad)
+    assert judge_job(good).good is True
+    assert "Ranks slates better than the click" in judge_job(good).text
+    verdict = judge_job(bad)
     assert verdict.good is False
     assert verdict.text.startswith("RANKS SLATES NO BETTER THAN THE CLICK")

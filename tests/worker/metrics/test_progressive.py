@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.worker.metrics.examples import examples, fed, seeds
+from tests.worker.metrics.examples import examples, metrics_from_examples, seeds
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.auc import exact_auc
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
@@ -45,10 +45,13 @@ def test_totals_equal_the_definitions_in_float64(seed: int, n: int) -> None:
 @settings(max_examples=30)
 def test_metrics_are_independent_of_batch_boundaries(seed: int, cuts: list[int]) -> None:
     spec = MetricsSpec(window_s=30, group_by=("g",))
-    whole, parts = fed(spec, seed, 200, []), fed(spec, seed, 200, cuts)
+    whole, parts = (
+        metrics_from_examples(spec, seed, 200, []),
+        metrics_from_examples(spec, seed, 200, cuts),
+    )
     assert parts.totals() == whole.totals()
     assert parts.windows() == whole.windows()
-    assert parts.groups("g") == whole.groups("g")
+    assert parts.metrics_by_group("g") == whole.metrics_by_group("g")
 
 
 @given(seeds)
@@ -56,9 +59,12 @@ def test_metrics_are_independent_of_batch_boundaries(seed: int, cuts: list[int])
 def test_order_does_not_matter_for_totals_and_groups(seed: int) -> None:
     spec = MetricsSpec(window_s=None, group_by=("g",))
     order = np.random.default_rng(seed).permutation(200)
-    whole, shuffled = fed(spec, seed, 200, []), fed(spec, seed, 200, [50], order)
+    whole, shuffled = (
+        metrics_from_examples(spec, seed, 200, []),
+        metrics_from_examples(spec, seed, 200, [50], order),
+    )
     assert shuffled.totals() == whole.totals()
-    assert shuffled.groups("g") == whole.groups("g")
+    assert shuffled.metrics_by_group("g") == whole.metrics_by_group("g")
 
 
 @given(seeds, st.integers(0, 200))
@@ -70,10 +76,10 @@ def test_merging_equals_updating_at_once(seed: int, at: int) -> None:
     first.update(p[:at], y[:at], t[:at], {"g": g[:at]})
     second.update(p[at:], y[at:], t[at:], {"g": g[at:]})
     first.merge(second)
-    whole = fed(spec, seed, 200, [])
+    whole = metrics_from_examples(spec, seed, 200, [])
     assert first.totals() == whole.totals()
     assert first.windows() == whole.windows()
-    assert first.groups("g") == whole.groups("g")
+    assert first.metrics_by_group("g") == whole.metrics_by_group("g")
 
 
 def test_metrics_of_different_specs_are_not_merged() -> None:
@@ -97,7 +103,7 @@ def test_invalid_predictions_are_counted_separately(bad: float) -> None:
     )
     assert metrics.invalid == 1
     assert metrics.totals().examples == 2
-    assert list(metrics.groups("g")) == ["a"]
+    assert list(metrics.metrics_by_group("g")) == ["a"]
 
 
 @pytest.mark.parametrize("bad", [np.nan, 2.0, -1.0, 0.5])
@@ -135,7 +141,7 @@ def test_frequent_values_have_their_own_metrics_and_the_rest_share_one() -> None
         p = random.random(n).astype(np.float32)
         y = (random.random(n) < p).astype(np.float32)
         metrics.update(p, y, np.zeros(n, np.int64), {"g": keys})
-    found = metrics.groups("g")
+    found = metrics.metrics_by_group("g")
     assert list(found) == ["star", "big", "mid", "(other)"]
     assert found["star"].examples == late_star
     assert found["big"].examples == 400
@@ -148,15 +154,15 @@ def test_group_by_accepts_arrow_columns_of_any_type() -> None:
     p, y, t = np.full(3, 0.5, np.float32), np.ones(3, np.float32), np.zeros(3, np.int64)
     metrics.update(p, y, t, {"g": pa.array(["a", None, "a"])})
     metrics.update(p, y, t, {"g": pa.array([1, 2, 1]).dictionary_encode()})
-    assert {k: v.examples for k, v in metrics.groups("g").items()} == {
+    assert {k: v.examples for k, v in metrics.metrics_by_group("g").items()} == {
         "1": 2, "a": 2, "(none)": 1, "2": 1,
     }  # fmt: skip
     metrics.update(p, y, t, {"g": pa.array([["1"], ["1", "2"], []])})
     metrics.update(p, y, t, {"g": pa.array([2**62] * 3).cast(pa.timestamp("us"))})
-    assert {k: v.examples for k, v in metrics.groups("g").items()} == {
+    assert {k: v.examples for k, v in metrics.metrics_by_group("g").items()} == {
         "1": 3, "(none)": 4, "a": 2, "": 1, "1|2": 1, "2": 1,
     }  # fmt: skip
     with pytest.raises(MetricsError, match="no such column"):
         metrics.update(p, y, t)
     with pytest.raises(MetricsError, match="add it to group_by"):
-        metrics.groups("h")
+        metrics.metrics_by_group("h")

@@ -73,7 +73,7 @@ def update(metrics: ProgressiveMetrics, rows: list[tuple[Any, float, bool]], beg
     )
 
 
-def measured(metrics: ProgressiveMetrics) -> RankingSummary:
+def ranking_summary(metrics: ProgressiveMetrics) -> RankingSummary:
     found = metrics.ranking()
     assert found is not None
     return found
@@ -87,7 +87,7 @@ def test_each_metric_equals_its_definition(
     metrics = ProgressiveMetrics(MetricsSpec(impressions=True, impression_column=column, ndcg_at=k))
     for number, impression in enumerate(shown):
         update(metrics, [(number, *entry) for entry in impression], 0)
-    found = measured(metrics)
+    found = ranking_summary(metrics)
     assert found.metrics() == {
         name: None if value is None else pytest.approx(value, abs=2 * RESOLUTION)
         for name, value in reference(shown, k).items()
@@ -111,7 +111,7 @@ def test_impression_rows_may_be_interleaved_and_split_across_batches(
     for begin, end in itertools.pairwise([0, *sorted(cut % len(rows) for cut in cuts), len(rows)]):
         parts = ProgressiveMetrics.from_dict(msgpack.unpackb(msgpack.packb(parts.to_dict())), spec)
         update(parts, rows[begin:end], begin)
-    assert measured(parts) == measured(whole)
+    assert ranking_summary(parts) == ranking_summary(whole)
 
 
 @given(impressions, st.integers(1, 4), st.booleans())
@@ -129,7 +129,7 @@ def test_merged_worker_metrics_equal_single_worker_metrics(
     merged = ProgressiveMetrics(spec)
     for metrics in own:
         merged.merge(metrics)
-    assert measured(merged) == measured(whole)
+    assert ranking_summary(merged) == ranking_summary(whole)
     assert [w.ranking for w in merged.windows()] == [w.ranking for w in whole.windows()]
 
 
@@ -145,7 +145,7 @@ def test_windows_hold_the_impressions_that_end_in_them() -> None:
         10: (1, 0.0, 0.5),
         40: (1, None, None),
     }
-    assert measured(metrics).impressions == 4
+    assert ranking_summary(metrics).impressions == 4
 
 
 def test_rows_too_far_apart_are_two_impressions_and_memory_is_bounded() -> None:
@@ -156,14 +156,14 @@ def test_rows_too_far_apart_are_two_impressions_and_memory_is_bounded() -> None:
     for begin in range(0, 60_000, 1_000):
         update(metrics, [("same", 0.5, True)] * 1_000, begin)
         sizes.append(len(msgpack.packb(metrics.to_dict())))
-    assert measured(metrics).impressions == math.ceil(60_000 / 4_096)
+    assert ranking_summary(metrics).impressions == math.ceil(60_000 / 4_096)
     assert max(sizes) < 250_000
 
 
 def test_examples_without_an_impression_id_are_excluded() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(impressions=True, impression_column="seen"))
     update(metrics, [(None, 0.5, True), (1, 0.5, True), (None, 0.5, False)], 0)
-    assert measured(metrics).impressions == 1
+    assert ranking_summary(metrics).impressions == 1
     assert metrics.totals().examples == 3
     with pytest.raises(MetricsError, match="seen"):
         metrics.update(np.zeros(1, np.float32), np.zeros(1, np.float32), np.zeros(1, np.int64))
@@ -172,7 +172,7 @@ def test_examples_without_an_impression_id_are_excluded() -> None:
 def test_invalid_predictions_are_excluded_from_their_impression() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(impressions=True))
     update(metrics, [(1, 0.5, True), (1, math.nan, False), (1, 0.4, False)], 0)
-    assert measured(metrics).gauc == 1.0
+    assert ranking_summary(metrics).gauc == 1.0
     assert metrics.invalid == 1
 
 
@@ -187,6 +187,6 @@ def test_state_without_ranking_metrics_can_be_resumed() -> None:
     assert metrics.restore(state) == ["metrics by impression (new)"]
     assert metrics.totals() == old.totals()
     update(metrics, [(2, 0.5, True), (2, 0.4, False)], 2)
-    assert measured(metrics).impressions == 1
+    assert ranking_summary(metrics).impressions == 1
     other = ProgressiveMetrics(MetricsSpec(impressions=True, ndcg_at=5))
     assert other.restore(metrics.to_dict()) == ["metrics by impression (ndcg_at was 10, is 5)"]

@@ -5,11 +5,11 @@ from itertools import product
 import numpy as np
 import pytest
 
-from trilith.worker.metrics.repeats import Repeats
+from trilith.worker.metrics.repeats import DuplicateRowSketch
 
 
-def counted(rows, labels):
-    repeats = Repeats()
+def count_repeats(rows, labels):
+    repeats = DuplicateRowSketch()
     repeats.add(rows.astype(np.uint64), labels.astype(np.float32))
     return repeats
 
@@ -31,13 +31,13 @@ def test_duplicate_events_are_detected(how, size, rate):
     random = np.random.default_rng(0)
     rows, labels = random.integers(0, 100 * size, size), random.random(size) < rate
     chosen = COPIED[how](np.arange(size), np.flatnonzero(labels), random)
-    assert counted(rows[chosen], labels[chosen]).has_copies()
+    assert count_repeats(rows[chosen], labels[chosen]).has_duplicates()
 
 
 def test_duplicates_with_numeric_labels_are_detected():
     rows, labels = np.arange(500) % 3, np.random.default_rng(0).normal(size=500)
-    assert not counted(rows, labels).has_copies()
-    assert counted(np.tile(rows, 2), np.tile(labels, 2)).has_copies()
+    assert not count_repeats(rows, labels).has_duplicates()
+    assert count_repeats(np.tile(rows, 2), np.tile(labels, 2)).has_duplicates()
 
 
 @pytest.mark.parametrize("skew", [1, 4])
@@ -49,7 +49,7 @@ def test_independent_events_are_not_flagged_as_duplicates(skew):
         distinct, size, rate, noise = case
         rows = (distinct * random.random(size) ** skew).astype(int)
         rates = random.beta(noise * rate, noise * (1 - rate), distinct)
-        assert not counted(rows, random.random(size) < rates[rows]).has_copies(), case
+        assert not count_repeats(rows, random.random(size) < rates[rows]).has_duplicates(), case
 
 
 @pytest.mark.parametrize(("users", "days"), [(20, 500), (2_000, 2), (2_000, 7)])
@@ -57,15 +57,15 @@ def test_independent_events_are_not_flagged_as_duplicates(skew):
 def test_daily_observations_of_each_user_are_not_flagged_as_duplicates(users, days, rate):
     random, rows = np.random.default_rng(0), np.tile(np.arange(users), days)
     rates = random.beta(2 * rate, 2 * (1 - rate), users)
-    assert not counted(rows, random.random(len(rows)) < rates[rows]).has_copies()
+    assert not count_repeats(rows, random.random(len(rows)) < rates[rows]).has_duplicates()
 
 
 def test_the_sample_is_bounded_and_the_same_for_any_split():
     rows = np.tile(np.arange(20_000, dtype=np.uint64), 2)
     labels = np.float32(rows % 3 == 0)
-    whole, parts = counted(rows, labels), counted(rows[:9_000], labels[:9_000])
-    parts = Repeats(parts.to_bytes())
+    whole, parts = count_repeats(rows, labels), count_repeats(rows[:9_000], labels[:9_000])
+    parts = DuplicateRowSketch(parts.to_bytes())
     parts.add(rows[9_000:25_000], labels[9_000:25_000])
-    parts.merge(counted(rows[25_000:], labels[25_000:]))
+    parts.merge(count_repeats(rows[25_000:], labels[25_000:]))
     assert parts.to_bytes() == whole.to_bytes()
     assert sum(map(len, whole.to_bytes())) == 16_384

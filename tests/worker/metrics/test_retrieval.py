@@ -9,12 +9,12 @@ import msgpack
 import numpy as np
 import pytest
 
-from trilith.cluster.coordinator.stream_state import summary_of
+from trilith.cluster.coordinator.stream_state import summarize_metrics
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.distinct import DistinctCount
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.metrics.retrieval import RetrievalSample
-from trilith.worker.metrics.verdict import verdict_on
+from trilith.worker.metrics.verdict import judge_job
 from trilith.worker.step import BatchResult
 
 SPEC = MetricsSpec(window_s=10, top_k=3, has_labels=False)
@@ -34,7 +34,7 @@ def sample_of(hits, popular_hits, weight=1.0):
     )
 
 
-def fed(batches, own=0.5, popular=0.3, spec=SPEC):
+def metrics_from_batches(batches, own=0.5, popular=0.3, spec=SPEC):
     metrics = ProgressiveMetrics(spec)
     for number in batches:
         draws = np.random.default_rng(number).random((2, 20))
@@ -75,14 +75,14 @@ def test_the_interval_covers_the_true_hit_rate(is_correlated):
 
 
 def test_merged_workers_equal_one_worker():
-    merged, whole = fed(range(0, 40, 2)), fed(range(40))
-    merged.merge(fed(range(1, 40, 2)))
+    merged, whole = metrics_from_batches(range(0, 40, 2)), metrics_from_batches(range(40))
+    merged.merge(metrics_from_batches(range(1, 40, 2)))
     assert asdict(merged.retrieval.total()) == pytest.approx(asdict(whole.retrieval.total()))
-    assert summary_of(merged) == pytest.approx(summary_of(whole))
+    assert summarize_metrics(merged) == pytest.approx(summarize_metrics(whole))
 
 
 def test_a_saved_state_is_restored_or_reset_with_a_note():
-    state = msgpack.unpackb(msgpack.packb(fed(range(9)).to_dict()))
+    state = msgpack.unpackb(msgpack.packb(metrics_from_batches(range(9)).to_dict()))
     assert (
         ProgressiveMetrics.from_dict(state, MetricsSpec.from_dict(state["spec"])).to_dict() == state
     )
@@ -103,7 +103,7 @@ def test_state_without_top_k_metrics_has_no_new_keys_and_loads():
 
 def test_subset_of_a_result_keeps_only_its_own_requests():
     sample = sample_of([True, False, True], [False] * 3)._replace(rows=np.array([1, 4, 6]))
-    assert BatchResult(np.zeros(8), retrieval=sample).of_first(5).retrieval.rows.tolist() == [1, 4]
+    assert BatchResult(np.zeros(8), retrieval=sample).truncate(5).retrieval.rows.tolist() == [1, 4]
     later = sample.among(np.arange(3, 8))
     assert (later.rows.tolist(), later.top[:, 0].tolist()) == ([1, 3], [4, 1])
 
@@ -118,7 +118,7 @@ def test_subset_of_a_result_keeps_only_its_own_requests():
     ],
 )
 def test_the_verdict_allows_for_the_sampling_error(batches, own, good, text):
-    verdict = verdict_on(fed(range(batches), own))
+    verdict = judge_job(metrics_from_batches(range(batches), own))
     assert verdict.good is good
     assert text in verdict.text
 

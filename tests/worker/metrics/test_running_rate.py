@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.metrics.verdict import unreliable, verdict_on
+from trilith.worker.metrics.verdict import judge_job, unreliable_reason
 
 N = 6_000
 
 
-def measured(predictions, labels, *, numbers=False, size=N, weights=None, slate=1):
+def compute_metrics(predictions, labels, *, numbers=False, size=N, weights=None, slate=1):
     metrics = ProgressiveMetrics(MetricsSpec(window_s=None, frozen_s=None, of_numbers=numbers))
     for at in range(0, len(labels), size):
         rows = np.arange(len(labels))[at : at + size]
@@ -23,7 +23,7 @@ def measured(predictions, labels, *, numbers=False, size=N, weights=None, slate=
     return metrics
 
 
-def tracked(labels):
+def tracking_predictions(labels):
     """Return the predictions of a model that only follows the latest labels."""
     mean = labels.mean()
     return mean + 0.9 * np.convolve(labels - mean, [0, 0.25, 0.25, 0.25, 0.25])[: len(labels)]
@@ -56,7 +56,9 @@ def test_the_kernel_equals_its_reference_in_any_batches(numbers, slate):
     losses = (both - labels) ** 2 if numbers else -np.log(np.where(labels, both, 1 - both))
     margin = 1.96 * np.std(weights * (losses[1] - losses[0])) * 300**0.5 / weights.sum()
     whole, parts = (
-        measured(both[0], labels, numbers=numbers, size=size, weights=weights, slate=slate).running
+        compute_metrics(
+            both[0], labels, numbers=numbers, size=size, weights=weights, slate=slate
+        ).running
         for size in (300, 21)
     )
     assert whole.losses() == pytest.approx((300, *np.average(losses, 1, weights), margin), rel=1e-3)
@@ -68,42 +70,45 @@ def test_the_kernel_equals_its_reference_in_any_batches(numbers, slate):
 def test_labels_that_are_sorted_in_blocks_are_reported(numbers, block):
     values = np.random.default_rng(0).random(N)
     labels = 1e4 + values if numbers else np.float64(values < 0.3)
-    assert unreliable(measured(tracked(labels), labels, numbers=numbers)) is None
+    assert (
+        unreliable_reason(compute_metrics(tracking_predictions(labels), labels, numbers=numbers))
+        is None
+    )
     labels = np.sort(labels.reshape(-1, block)).ravel()
-    verdict = verdict_on(measured(tracked(labels), labels, numbers=numbers))
+    verdict = judge_job(compute_metrics(tracking_predictions(labels), labels, numbers=numbers))
     assert verdict.good is False
     assert "shuffle" in verdict.text
 
 
 def test_a_time_series_is_predicted_well_if_the_model_beats_the_last_value():
     labels = np.random.default_rng(0).normal(size=N).cumsum()
-    assert verdict_on(measured(labels + 0.5, labels, numbers=True)).good
-    assert not verdict_on(measured(labels + 2, labels, numbers=True)).good
+    assert judge_job(compute_metrics(labels + 0.5, labels, numbers=True)).good
+    assert not judge_job(compute_metrics(labels + 2, labels, numbers=True)).good
 
 
 def test_tracking_a_drifting_rate_counts_as_a_gain_only_with_delayed_labels():
     is_late = np.arange(N) > N / 2
     labels = np.float32(np.random.default_rng(0).random(N) < np.where(is_late, 0.6, 0.1))
-    metrics = measured(np.where(is_late, 0.5, 0.2), labels)
+    metrics = compute_metrics(np.where(is_late, 0.5, 0.2), labels)
     assert metrics.totals().normalized_entropy < 0.9
-    assert verdict_on(metrics).text.startswith("No clear gain")
+    assert judge_job(metrics).text.startswith("No clear gain")
     metrics.served = N
-    assert verdict_on(metrics).good
+    assert judge_job(metrics).good
 
 
 @pytest.mark.parametrize(("rows", "good"), [(100, None), (N, True)])
 def test_a_small_gain_needs_many_examples(rows, good):
     labels = np.resize([0, 1], rows)
     is_right = np.arange(rows) % 25 < 14
-    metrics = measured(np.where(labels == is_right, 0.56, 0.44), labels)
+    metrics = compute_metrics(np.where(labels == is_right, 0.56, 0.44), labels)
     assert metrics.totals().normalized_entropy < 1
-    assert verdict_on(metrics).good is good
+    assert judge_job(metrics).good is good
 
 
 def test_a_state_without_a_running_rate_is_judged_by_the_constant_rate():
     labels = np.resize([0, 1], N)
-    metrics = measured(0.1 + 0.8 * labels, labels)
+    metrics = compute_metrics(0.1 + 0.8 * labels, labels)
     state = metrics.to_dict()
     del state["running"], state["repeats"]
     assert metrics.restore(state) == []
-    assert verdict_on(metrics).text.endswith("baseline: log loss 0.1054 against 0.6931.")
+    assert judge_job(metrics).text.endswith("baseline: log loss 0.1054 against 0.6931.")

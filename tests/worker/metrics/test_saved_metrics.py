@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.worker.metrics.examples import SECOND, examples, fed, seeds
+from tests.worker.metrics.examples import SECOND, examples, metrics_from_examples, seeds
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 
@@ -18,7 +18,7 @@ def test_restored_state_continues_like_the_original(seed: int, exact_limit: int)
     spec = MetricsSpec(
         window_s=30, group_by=("g",), exact_limit=exact_limit, group_capacity=2, frozen_s=None
     )
-    metrics = fed(spec, seed, 200, [70])
+    metrics = metrics_from_examples(spec, seed, 200, [70])
     restored = ProgressiveMetrics.from_dict(msgpack.unpackb(msgpack.packb(metrics.to_dict())), spec)
     assert restored.to_dict() == metrics.to_dict()
     for target in (metrics, restored):
@@ -27,7 +27,7 @@ def test_restored_state_continues_like_the_original(seed: int, exact_limit: int)
     assert restored.to_dict() == metrics.to_dict()
     assert restored.totals() == metrics.totals()
     assert restored.windows() == metrics.windows()
-    assert restored.groups("g") == metrics.groups("g")
+    assert restored.metrics_by_group("g") == metrics.metrics_by_group("g")
 
 
 @pytest.mark.parametrize(
@@ -46,8 +46,8 @@ def test_restored_state_continues_like_the_original(seed: int, exact_limit: int)
 )
 def test_incompatible_state_is_rejected(change: dict[str, object], said: str) -> None:
     spec = MetricsSpec(window_s=30, group_by=("g",), frozen_s=None)
-    state = fed(spec, 1, 100, []).to_dict()
-    metrics = fed(spec, 2, 100, [])
+    state = metrics_from_examples(spec, 1, 100, []).to_dict()
+    metrics = metrics_from_examples(spec, 2, 100, [])
     with pytest.raises(MetricsError, match=said):
         metrics.restore({**state, **change})
     assert metrics.to_dict() == ProgressiveMetrics(spec).to_dict()
@@ -85,7 +85,9 @@ def test_sums_with_more_cells_than_bins_are_rejected() -> None:
 def test_spec_change_keeps_unaffected_metrics_and_reports_the_reset_ones(
     spec: MetricsSpec, afresh: list[str]
 ) -> None:
-    old = fed(MetricsSpec(window_s=30, group_by=("g",), frozen_s=None), 3, 200, [])
+    old = metrics_from_examples(
+        MetricsSpec(window_s=30, group_by=("g",), frozen_s=None), 3, 200, []
+    )
     metrics = ProgressiveMetrics(spec)
     assert metrics.restore(old.to_dict()) == [f"metrics {name}" for name in afresh]
     if not any("total" in name for name in afresh):

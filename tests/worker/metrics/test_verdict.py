@@ -7,10 +7,10 @@ import math
 import numpy as np
 import pytest
 
-from trilith.base.formatting import seconds
+from trilith.base.formatting import format_seconds
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.metrics.summary import together
-from trilith.worker.metrics.verdict import judge, latest_half
+from trilith.worker.metrics.summary import combine_summaries
+from trilith.worker.metrics.verdict import judge_vs_base_rate, recent_metrics
 
 HOUR_US = 3_600_000_000
 
@@ -33,12 +33,12 @@ def entropy(rate: float) -> float:
 
 def verdict_on(*hours: tuple[float, int, int]) -> tuple[bool | None, str]:
     metrics = measured(*hours)
-    found = judge(metrics)
+    found = judge_vs_base_rate(metrics)
     return found.good, found.text
 
 
 def test_long_durations_are_formatted_in_larger_units() -> None:
-    assert [seconds(value) for value in (0.25, 1.5, 18_067_240.52, None)] == [
+    assert [format_seconds(value) for value in (0.25, 1.5, 18_067_240.52, None)] == [
         *("250 ms", "1.50 s", "209 d 02 h", "–")
     ]
 
@@ -80,16 +80,19 @@ def test_model_cannot_be_evaluated_with_only_one_class(positives: int) -> None:
 
 def test_latest_half_is_whole_windows_covering_at_least_half_the_examples() -> None:
     windows = measured((0.5, 500, 9), (0.5, 100, 8), (0.5, 300, 7), (0.5, 200, 6)).windows()
-    latest = latest_half(windows)
+    latest = recent_metrics(windows)
     assert latest is not None
     assert (latest.examples, latest.positives) == (600, 21)
-    assert latest_half(windows[:1]) is None
-    assert latest_half([]) is None
+    assert recent_metrics(windows[:1]) is None
+    assert recent_metrics([]) is None
 
 
 def test_merged_window_metrics_equal_the_totals() -> None:
     metrics = measured((0.5, 500, 9), (0.1, 100, 8), (0.9, 300, 70))
-    whole, total = together([window.metrics for window in metrics.windows()]), metrics.totals()
+    whole, total = (
+        combine_summaries([window.metrics for window in metrics.windows()]),
+        metrics.totals(),
+    )
     assert (whole.examples, whole.positives) == (total.examples, total.positives)
     for name in ("log_loss", "base_rate_log_loss", "normalized_entropy", "calibration"):
         assert getattr(whole, name) == pytest.approx(getattr(total, name), rel=1e-9)

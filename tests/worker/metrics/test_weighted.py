@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from tests.worker.metrics.examples import examples, seeds
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.metrics.summary import together
+from trilith.worker.metrics.summary import combine_summaries
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.summary import MetricSummary
@@ -30,15 +30,15 @@ def test_weight_is_equivalent_to_repeating_the_example() -> None:
     weighted, repeated = ProgressiveMetrics(spec), ProgressiveMetrics(spec)
     weighted.update(p, y, t, {"g": g}, weights=weights)
     repeated.update(p[rows], y[rows], t[rows], {"g": [g[row] for row in rows]})
-    weighted.compare(p, p[::-1], y, t, weights)
-    repeated.compare(p[rows], p[::-1][rows], y[rows], t[rows])
+    weighted.add_frozen_predictions(p, p[::-1], y, t, weights)
+    repeated.add_frozen_predictions(p[rows], p[::-1][rows], y[rows], t[rows])
 
     def figures(metrics: ProgressiveMetrics) -> list[MetricSummary]:
         found = metrics.freshness()
         assert found is not None
-        windows, groups = metrics.windows(), metrics.groups("g")
+        windows, groups = metrics.windows(), metrics.metrics_by_group("g")
         parts = [window.metrics for window in windows] + [groups[name] for name in sorted(groups)]
-        parts += [metrics.totals(), together(parts), found.live, found.frozen]
+        parts += [metrics.totals(), combine_summaries(parts), found.live, found.frozen]
         return [replace(part, examples=0, positives=0) for part in parts]
 
     assert figures(weighted) == figures(repeated)
@@ -67,7 +67,9 @@ def test_weighted_sums_are_independent_of_how_data_is_split(seed: int, cuts: lis
         saved = ProgressiveMetrics.from_dict(msgpack.unpackb(msgpack.packb(saved.to_dict())), spec)
     assert merged.totals() == saved.totals() == whole.totals()
     assert saved.windows() == whole.windows()
-    assert merged.groups("g") == saved.groups("g") == whole.groups("g")
+    assert (
+        merged.metrics_by_group("g") == saved.metrics_by_group("g") == whole.metrics_by_group("g")
+    )
 
 
 def test_sums_of_the_largest_weights_do_not_overflow() -> None:

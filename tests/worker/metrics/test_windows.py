@@ -31,7 +31,7 @@ def test_combined_auc_of_closed_windows_lies_between_their_aucs() -> None:
     assert found[1].metrics.examples == expected[1].metrics.examples
 
 
-def one(metrics: ProgressiveMetrics, second: float) -> list[tuple[int, int]]:
+def add_one_example(metrics: ProgressiveMetrics, second: float) -> list[tuple[int, int]]:
     half = np.full(1, 0.5, np.float32)
     closed = metrics.update(half, np.ones(1, np.float32), np.array([int(second * SECOND)]))
     return [(w.begin_us // SECOND, w.metrics.examples) for w in closed]
@@ -39,21 +39,21 @@ def one(metrics: ProgressiveMetrics, second: float) -> list[tuple[int, int]]:
 
 def test_windows_close_by_event_time_and_count_late_examples() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(window_s=10, lateness_s=5))
-    assert one(metrics, 1) == []
-    assert one(metrics, 12) == []
-    assert one(metrics, 3) == []  # within lateness
-    assert one(metrics, 15) == [(0, 2)]
-    assert one(metrics, 9) == []
+    assert add_one_example(metrics, 1) == []
+    assert add_one_example(metrics, 12) == []
+    assert add_one_example(metrics, 3) == []  # within lateness
+    assert add_one_example(metrics, 15) == [(0, 2)]
+    assert add_one_example(metrics, 9) == []
     assert metrics.late == 1
     assert metrics.totals().examples == 5
     assert [(w.begin_us // SECOND, w.closed) for w in metrics.windows()] == [(0, True), (10, False)]
-    assert one(metrics, 1_000) == [(10, 2)]
+    assert add_one_example(metrics, 1_000) == [(10, 2)]
 
 
 def test_only_the_latest_windows_are_kept() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(window_s=1, keep_windows=3))
     for second in range(10):
-        one(metrics, second)
+        add_one_example(metrics, second)
     assert [w.begin_us // SECOND for w in metrics.windows()] == [7, 8, 9]
 
 

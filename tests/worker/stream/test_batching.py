@@ -14,15 +14,15 @@ from tests.worker.streams import (
     TIMED,
     UNTIMED,
     ListSource,
+    assert_batch_consistent,
     order_of,
     read,
     reader_of,
     timed_source,
-    whole,
 )
 from trilith.ingest.errors import SourceError
-from trilith.worker.stream.batching import Growth, Sizes, batches
-from trilith.worker.stream.micro_batch import joined
+from trilith.worker.stream.batching import BatchSizeGrowth, OffsetSizes, iter_batches
+from trilith.worker.stream.micro_batch import concat_micro_batches
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ chunk_sizes = st.lists(st.integers(1, 17), min_size=1, max_size=5)
 bad = st.frozensets(st.integers(0, 60), max_size=20)
 
 
-def borders(found: Sequence[MicroBatch]) -> list[tuple[int, int]]:
+def batch_bounds(found: Sequence[MicroBatch]) -> list[tuple[int, int]]:
     return [(batch.begin, batch.end) for batch in found]
 
 
@@ -50,9 +50,9 @@ def test_batches_cover_every_record_once_for_any_chunking(
     reader = reader_of(source, batch)
     found = list(reader.read(["p"], [{"p": begin}], place=begin, stop=stop))
     last = size if stop is None else min(size, stop)
-    assert borders(found) == [(b, min(b + batch, last)) for b in range(begin, last, batch)]
+    assert batch_bounds(found) == [(b, min(b + batch, last)) for b in range(begin, last, batch)]
     for piece in found:
-        whole(piece)
+        assert_batch_consistent(piece)
         assert piece.columns["value"].to_pylist() == piece.places.tolist()
     assert source.open_reads == 0
 
@@ -70,7 +70,7 @@ def test_batches_do_not_depend_on_stream_chunking(
 
 
 def contents(batch: MicroBatch) -> tuple[object, ...]:
-    whole(batch)
+    assert_batch_consistent(batch)
     return (
         batch.begin,
         batch.end,
@@ -93,10 +93,10 @@ def test_splitting_and_joining_a_batch_round_trips(
         for cut in sorted(cuts):
             if rest.begin <= cut <= rest.end:
                 part, rest = rest.split_at(cut)
-                whole(part)
-                whole(rest)
+                assert_batch_consistent(part)
+                assert_batch_consistent(rest)
                 parts.append(part)
-        assert contents(joined([*parts, rest])) == contents(batch)
+        assert contents(concat_micro_batches([*parts, rest])) == contents(batch)
 
 
 @given(merged_times, bad, chunk_sizes, st.integers(1, 9), st.integers(1, 5))
@@ -118,7 +118,7 @@ def test_batches_read_together_split_into_the_same_batches(
 def test_growing_batches_depend_only_on_their_position(
     records: int, chunks: list[int], size: int, at_once: int, begin: int
 ) -> None:
-    size_at, begin = partial(Growth(3, 2).size_at, size), min(begin, records)
+    size_at, begin = partial(BatchSizeGrowth(3, 2).size_at, size), min(begin, records)
     reader = StreamReader(
         ListSource({"p": records}, chunks),
         UNTIMED,
@@ -137,7 +137,7 @@ def test_growing_batches_depend_only_on_their_position(
         end = begin + size * (1 if begin < 8 else 2 if begin < 16 else 4)
         expected.append((begin, min(end, records)))
         begin = end
-    assert borders(found) == expected
+    assert batch_bounds(found) == expected
 
 
 class Padded(ListSource):
@@ -158,7 +158,7 @@ def test_padding_takes_a_fraction_of_a_batch_for_any_chunking(
         UNTIMED,
         columns=("value",),
         batch_size=size,
-        sizes=Sizes(of_skipped=0.25),
+        sizes=OffsetSizes(of_skipped=0.25),
     )
     expected, begin, used = [], 0, 0.0
     for offset in range(61):
@@ -167,7 +167,7 @@ def test_padding_takes_a_fraction_of_a_batch_for_any_chunking(
             expected.append((begin, offset))
             begin, used = offset, 0.0
         used += own
-    assert borders(list(reader.read(["p"], ()))) == [*expected, (begin, 61)]
+    assert batch_bounds(list(reader.read(["p"], ()))) == [*expected, (begin, 61)]
 
 
 def test_records_read_before_an_error_are_delivered_first() -> None:
@@ -204,7 +204,7 @@ def test_empty_range_is_not_read() -> None:
         reads.append(1)
         yield from ()
 
-    assert list(batches(pieces(), 20, lambda _: 10, stop=20)) == []
+    assert list(iter_batches(pieces(), 20, lambda _: 10, stop=20)) == []
     assert not reads
     with pytest.raises(ValueError, match=r"batch_size \(0\)"):
-        next(batches(pieces(), 0, lambda _: 0))
+        next(iter_batches(pieces(), 0, lambda _: 0))

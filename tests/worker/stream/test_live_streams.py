@@ -11,7 +11,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.worker.streams import TIMED, UNTIMED, ListSource, order_of, read, timed_source, whole
+from tests.worker.streams import (
+    TIMED,
+    UNTIMED,
+    ListSource,
+    assert_batch_consistent,
+    order_of,
+    read,
+    timed_source,
+)
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import quiet_chunk
 from trilith.worker.stream.reader import StreamReader
@@ -58,7 +66,7 @@ class GrowingSource(ListSource):
         self.waits += 1
 
 
-def growing(
+def growing_source(
     times: Sequence[Sequence[int]], there: int, arrivals: list[int], chunk: int
 ) -> GrowingSource:
     named = {f"p{number}": list(timestamps) for number, timestamps in enumerate(times)}
@@ -71,7 +79,9 @@ def growing(
     )
 
 
-def followed(source: GrowingSource, batch_size: int, max_jump_us: int | None) -> list[MicroBatch]:
+def read_until_idle(
+    source: GrowingSource, batch_size: int, max_jump_us: int | None
+) -> list[MicroBatch]:
     """What is read until nothing has come for a while."""
     reader = StreamReader(
         source,
@@ -107,10 +117,10 @@ def test_every_record_is_read_once_in_partition_order(
     batch_size: int,
     max_jump_us: int | None,
 ) -> None:
-    source = growing(times, there, arrivals, chunk)
-    found = followed(source, batch_size, max_jump_us)
+    source = growing_source(times, there, arrivals, chunk)
+    found = read_until_idle(source, batch_size, max_jump_us)
     for batch in found:
-        whole(batch)
+        assert_batch_consistent(batch)
     order = order_of(found)
     for name in source.partitions():
         own = [offset for partition, offset in order if partition == name]
@@ -126,12 +136,12 @@ def test_every_record_is_read_once_in_partition_order(
 def test_backlog_is_batched_like_a_finite_stream(
     times: list[list[int]], chunk: int, batch_size: int, max_jump_us: int | None
 ) -> None:
-    source = growing(times, 12, [], chunk)
+    source = growing_source(times, 12, [], chunk)
     finished = timed_source(
         {f"p{number}": timestamps for number, timestamps in enumerate(times)}, [chunk]
     )
     expected = read(finished, batch_size, max_jump_us)
-    found = followed(source, batch_size, max_jump_us)
+    found = read_until_idle(source, batch_size, max_jump_us)
     assert [batch.spans for batch in found] == [batch.spans for batch in expected]
     assert order_of(found) == order_of(expected)
     assert [batch.event_ts_us.tolist() for batch in found] == [
@@ -140,18 +150,18 @@ def test_backlog_is_batched_like_a_finite_stream(
 
 
 def test_idle_partition_does_not_block_other_partitions() -> None:
-    source = growing([[1, 2, 3], [1, 5, 6, 7]], 1, [0, 3, 0, 0, 2], 8)
-    found = followed(source, 100, None)
+    source = growing_source([[1, 2, 3], [1, 5, 6, 7]], 1, [0, 3, 0, 0, 2], 8)
+    found = read_until_idle(source, 100, None)
     assert order_of(found)[:5] == [("p0", 0), ("p1", 0), ("p1", 1), ("p1", 2), ("p1", 3)]
 
 
 def test_records_do_not_wait_for_a_full_batch() -> None:
-    source = growing([list(range(9))], 4, [5], 8)
-    assert [len(batch.places) for batch in followed(source, 1_000, None)] == [4, 5]
+    source = growing_source([list(range(9))], 4, [5], 8)
+    assert [len(batch.places) for batch in read_until_idle(source, 1_000, None)] == [4, 5]
 
 
 def test_missing_records_needed_by_a_lagging_shard_are_counted_as_lost() -> None:
-    source = growing([[1, 2, 3]], 3, [], 8)
+    source = growing_source([[1, 2, 3]], 3, [], 8)
     reader = StreamReader(
         source, TIMED, columns=("value",), batch_size=10, is_over=lambda: source.waits > 0
     )
@@ -160,7 +170,7 @@ def test_missing_records_needed_by_a_lagging_shard_are_counted_as_lost() -> None
 
 
 def test_catching_up_on_a_deleted_file_does_not_end_a_paused_live_job() -> None:
-    source, broken = growing([[1, 2, 3]], 3, [], 8), list[SourceError]()
+    source, broken = growing_source([[1, 2, 3]], 3, [], 8), list[SourceError]()
     error = SourceError("p0", 1, "the file is gone")
     source.read = Mock(side_effect=error)  # type: ignore[method-assign]
     reader = StreamReader(source, TIMED, columns=("value",), batch_size=10, on_broken=broken.append)
@@ -174,7 +184,7 @@ def test_an_idle_stream_is_polled_less_often_unless_it_is_retried(
     is_failing: bool, last_s: float
 ) -> None:
     """The backoff after an I/O error is counted in polls."""
-    source, waits = growing([[1]], 0, [], 8), list[float]()
+    source, waits = growing_source([[1]], 0, [], 8), list[float]()
     source.wait = Mock(side_effect=waits.append)  # type: ignore[method-assign]
     if is_failing:
         error = SourceError("p0", 0, "stuck")
@@ -190,7 +200,7 @@ def test_an_idle_stream_is_polled_less_often_unless_it_is_retried(
 @pytest.mark.parametrize("is_lacking", [False, True])
 def test_two_minute_file_system_outage_loses_no_records(is_lacking: bool) -> None:
     """Neither those that come next, nor those that only some shard has."""
-    source = growing([[1, 2, 3, 4, 5], [1, 2]], 5, [], 2)
+    source = growing_source([[1, 2, 3, 4, 5], [1, 2]], 5, [], 2)
     read, within_two_minutes = source.read, 120 / 0.01  # a file is waited for that long at a time
 
     def failing(partition: str, begin: int) -> Iterator[EventChunk]:
@@ -211,7 +221,7 @@ def test_two_minute_file_system_outage_loses_no_records(is_lacking: bool) -> Non
 
 def test_records_needed_by_a_lagging_shard_are_awaited_during_a_source_outage() -> None:
     """As where a broker is away when a worker takes its partitions over."""
-    source = growing([[1, 2, 3, 4, 5]], 5, [], 2)
+    source = growing_source([[1, 2, 3, 4, 5]], 5, [], 2)
     read_on = source.read
 
     def read(partition: str, begin: int) -> Iterator[EventChunk]:

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.worker.streams import TIMED, ListSource, order_of, timed_source, whole
+from tests.worker.streams import TIMED, ListSource, assert_batch_consistent, order_of, timed_source
 from trilith.ingest.errors import BrokenPartitionsError, SourceError
-from trilith.ingest.stream.event_times import BEFORE_ALL, timed
-from trilith.worker.stream.merge import Feed, merged
+from trilith.ingest.stream.event_times import BEFORE_ALL, timed_chunks
+from trilith.worker.stream.merge import MergeInput, merge_by_event_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -25,23 +25,23 @@ Times = dict[str, list[int | None]]
 disordered = st.lists(st.none() | st.integers(0, 12), max_size=12)
 
 
-def in_rows(lists: list[list[int | None]]) -> Times:
+def as_partitions(lists: list[list[int | None]]) -> Times:
     return {f"p{number}": timestamps for number, timestamps in enumerate(lists)}
 
 
 def feeds_of(
     source: ListSource, begins: Mapping[str, int], earliest: Mapping[str, int]
-) -> list[Feed]:
-    def feed(name: str) -> Feed:
+) -> list[MergeInput]:
+    def feed(name: str) -> MergeInput:
         def opened(position: int) -> Iterator[TimedChunk]:
-            return timed(lambda offset: source.read(name, offset), position, TIMED, None)
+            return timed_chunks(lambda offset: source.read(name, offset), position, TIMED, None)
 
-        return Feed(name, begins.get(name, 0), earliest[name], opened)
+        return MergeInput(name, begins.get(name, 0), earliest[name], opened)
 
     return [feed(name) for name in source.partitions()]
 
 
-def one_by_one(
+def reference_order(
     times: Times, bad: frozenset[int], begins: Mapping[str, int], earliest: Mapping[str, int]
 ) -> list[tuple[str, int]]:
     """The order, by its definition: the earliest head is next, and an unusable record has no time.
@@ -89,7 +89,7 @@ def test_merge_yields_the_earliest_record_for_any_read_pattern(
     waiting: int,
     place: int,
 ) -> None:
-    times = in_rows(lists)
+    times = as_partitions(lists)
     starts = {
         name: min(begin, len(times[name])) for name, begin in zip(times, begins, strict=False)
     }
@@ -99,17 +99,17 @@ def test_merge_yields_the_earliest_record_for_any_read_pattern(
     }
     source = timed_source(times, chunks, bad)
     found = pieces(
-        merged(
+        merge_by_event_time(
             feeds_of(source, starts, earliest),
             place,
             most_open=most_open,
             waiting_records=waiting,
         )
     )
-    assert order_of(found) == one_by_one(times, bad, starts, earliest)
-    follow_one_another(found, place)
+    assert order_of(found) == reference_order(times, bad, starts, earliest)
+    assert_contiguous(found, place)
     for batch in found:
-        whole(batch)
+        assert_batch_consistent(batch)
         offsets = [batch.source_of(at)[1] for at in batch.places.tolist()]
         assert batch.columns.column("value").to_pylist() == offsets
         assert batch.columns.column("ts").to_pylist() == batch.event_ts_us.tolist()
@@ -125,7 +125,7 @@ def pieces(stream: Iterator[MicroBatch | None]) -> list[MicroBatch]:
     return [piece for piece in stream if piece is not None]
 
 
-def follow_one_another(found: Sequence[MicroBatch], place: int) -> None:
+def assert_contiguous(found: Sequence[MicroBatch], place: int) -> None:
     for batch in found:
         assert batch.begin == place < batch.end
         place = batch.end
@@ -136,11 +136,11 @@ def follow_one_another(found: Sequence[MicroBatch], place: int) -> None:
 def test_open_partition_limit_does_not_change_the_merge(
     lists: list[list[int | None]], chunk: int
 ) -> None:
-    times = in_rows(lists)
+    times = as_partitions(lists)
     earliest = dict.fromkeys(times, BEFORE_ALL)
     source = timed_source(times, [chunk])
-    found = pieces(merged(feeds_of(source, {}, earliest), 0, waiting_records=80))
-    assert order_of(found) == one_by_one(times, frozenset(), {}, earliest)
+    found = pieces(merge_by_event_time(feeds_of(source, {}, earliest), 0, waiting_records=80))
+    assert order_of(found) == reference_order(times, frozenset(), {}, earliest)
     # One more is open while it is read.
     assert source.most_open <= 33
 
@@ -149,13 +149,13 @@ def test_partition_is_not_opened_before_it_is_needed() -> None:
     times: Times = {f"day-{day}": [day * 100 + i for i in range(50)] for day in range(60)}
     source = timed_source(times, [7])
     earliest = {name: day * 100 for day, name in enumerate(times)}
-    list(merged(feeds_of(source, {}, earliest), 0))
+    list(merge_by_event_time(feeds_of(source, {}, earliest), 0))
     assert source.most_open <= 2
 
 
 def test_early_exit_closes_the_source() -> None:
     source = timed_source({"a": list(range(99)), "b": list(range(99))})
-    stream = merged(feeds_of(source, {}, {"a": 0, "b": 0}), 0)
+    stream = merge_by_event_time(feeds_of(source, {}, {"a": 0, "b": 0}), 0)
     for _ in range(3):
         next(stream)
     assert source.open_reads == 2
@@ -171,15 +171,15 @@ def test_early_exit_closes_the_source() -> None:
 def test_failed_partition_does_not_stop_other_partitions(
     breaks: dict[str, int], lists: list[list[int | None]], chunk: int
 ) -> None:
-    times = in_rows(lists)
+    times = as_partitions(lists)
     source = timed_source(times, [chunk])
     source.breaks = breaks
     found: list[MicroBatch] = []
     earliest = dict.fromkeys(times, BEFORE_ALL)
     with pytest.raises(SourceError, match="torn") as caught:
-        found.extend(filter(None, merged(feeds_of(source, {}, earliest), 0)))
+        found.extend(filter(None, merge_by_event_time(feeds_of(source, {}, earliest), 0)))
     read: Times = {name: timestamps[: breaks.get(name, 12)] for name, timestamps in times.items()}
-    assert order_of(found) == one_by_one(read, frozenset(), {}, earliest)
+    assert order_of(found) == reference_order(read, frozenset(), {}, earliest)
     error = caught.value
     reasons = error.reasons if isinstance(error, BrokenPartitionsError) else [str(error)]
     assert sorted(reasons) == sorted(f"{name} at record {at}: torn" for name, at in breaks.items())

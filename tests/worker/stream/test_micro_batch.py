@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.worker.streams import read, timed_source, whole
+from tests.worker.streams import assert_batch_consistent, read, timed_source
 from trilith.worker.stream.skip_ranges import drop_skipped
 
 
@@ -12,6 +12,6 @@ def test_both_halves_of_a_split_batch_account_for_all_records() -> None:
     assert batch.skipped == 5
     for place in range(batch.begin, batch.end + 1):
         before, after = batch.split_at(place)
-        whole(before)
-        whole(after)
+        assert_batch_consistent(before)
+        assert_batch_consistent(after)
         assert before.skipped + after.skipped == 5

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.model.pipelines import pipeline_of
-from tests.worker.learning import EXAMPLES, prepared, ready, records
+from tests.worker.learning import EXAMPLES, make_ready, prepared, records
 from tests.worker.streams import ListSource
 from trilith.base.clock import ManualClock
 from trilith.ingest.sources.drawn_negatives import DrawSection, with_negatives
@@ -21,24 +21,24 @@ from trilith.model.batch import Inputs
 from trilith.model.calibration import NegativeSampling
 from trilith.model.loss import sigmoid
 from trilith.model.models.registry import build_model
-from trilith.worker.stream.micro_batch import joined
-from trilith.worker.stream.negatives import keys_of_rows
-from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.micro_batch import concat_micro_batches
+from trilith.worker.stream.negatives import row_position_hashes
+from trilith.worker.stream.preparation import prepare_batches
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.ingest.stream.events import EventChunk
     from trilith.worker.stream.micro_batch import MicroBatch
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 RATE = 0.25
 SAMPLED = replace(EXAMPLES, sampling=NegativeSampling(RATE, "weight"))
 
 
-def learned(batches: Sequence[MicroBatch], batch_size: int | None = None) -> list[Prepared]:
+def learned(batches: Sequence[MicroBatch], batch_size: int | None = None) -> list[PreparedBatch]:
     size_at = None if batch_size is None else lambda _: batch_size
-    return list(prepare(iter(batches), SAMPLED, ManualClock(), size_at))
+    return list(prepare_batches(iter(batches), SAMPLED, ManualClock(), size_at))
 
 
 def test_sampling_keeps_all_positives_and_reweights_the_kept_negatives() -> None:
@@ -62,7 +62,7 @@ def test_sampling_decision_is_independent_of_batching(cuts: list[int], batch_siz
     borders = [0, *sorted(cuts), 120]
     parts = [records(a, b) for a, b in pairwise(borders)]
     whole = learned([records(0, 120)])[0].records.places
-    for found in (learned(parts), learned([joined(parts)], batch_size)):
+    for found in (learned(parts), learned([concat_micro_batches(parts)], batch_size)):
         assert np.concatenate([batch.records.places for batch in found]).tolist() == whole.tolist()
 
 
@@ -70,9 +70,9 @@ def test_sampling_correction_applies_to_serving_but_not_training() -> None:
     sampling = NegativeSampling(RATE, "log_odds")
     layout = EXAMPLES.features.layout
     model = pipeline_of(
-        build_model("logistic", layout, {}), layout, initial_bias=-1.0, shift=sampling.shift
+        build_model("logistic", layout, {}), layout, initial_bias=-1.0, shift=sampling.logit_shift
     )
-    item = ready(prepared(records(0, 40))[0])
+    item = make_ready(prepared(records(0, 40))[0])
     batch = item.prepared.batch
     dense = {
         name: np.zeros(shape.shape, np.float32) for name, shape in model.dense_shapes().items()
@@ -89,9 +89,9 @@ def test_sampling_correction_applies_to_serving_but_not_training() -> None:
 
 def test_sampling_keys_are_distinct_across_partitions_and_items() -> None:
     first, second = records(0, 50), records(0, 50, partition="q")
-    assert not set(keys_of_rows(first)) & set(keys_of_rows(second))
+    assert not set(row_position_hashes(first)) & set(row_position_hashes(second))
     twice = replace(first, places=np.repeat(first.places[:25], 2))
-    assert len(set(keys_of_rows(twice))) == 50
+    assert len(set(row_position_hashes(twice))) == 50
 
 
 def test_sampling_keys_depend_on_offsets_in_merged_partitions() -> None:
@@ -99,18 +99,19 @@ def test_sampling_keys_depend_on_offsets_in_merged_partitions() -> None:
     first, other = records(0, 30), records(0, 20, partition="q")
     origins = rng.permutation(np.repeat([0, 1], [30, 20])).astype(np.int32)
     merged = replace(
-        joined([first, replace(other, begin=30, end=50, places=other.places + 30)]), origins=origins
+        concat_micro_batches([first, replace(other, begin=30, end=50, places=other.places + 30)]),
+        origins=origins,
     )
-    keys = keys_of_rows(merged)
-    assert keys[origins == 0].tolist() == keys_of_rows(first).tolist()
-    assert keys[origins == 1].tolist() == keys_of_rows(other).tolist()
+    keys = row_position_hashes(merged)
+    assert keys[origins == 0].tolist() == row_position_hashes(first).tolist()
+    assert keys[origins == 1].tolist() == row_position_hashes(other).tolist()
 
 
 DRAW = DrawSection(("value",), per_record=3, pool=40)
 BAD = frozenset({5, 17, 18, 60})
 
 
-def drawn(begin: int, chunk_sizes: list[int], size: int = 200) -> list[EventChunk]:
+def read_with_negatives(begin: int, chunk_sizes: list[int], size: int = 200) -> list[EventChunk]:
     source = ListSource({"p": size}, chunk_sizes, BAD)
     return list(with_negatives(source, DRAW).read("p", begin))
 
@@ -133,7 +134,7 @@ def rows_of(chunks: Sequence[EventChunk]) -> list[tuple[int, int, int]]:
 def test_sampled_negatives_are_independent_of_the_start_offset(
     begin: int, sizes: list[int]
 ) -> None:
-    found, whole = drawn(begin, sizes), drawn(0, [200])
+    found, whole = read_with_negatives(begin, sizes), read_with_negatives(0, [200])
     assert rows_of(found) == [row for row in rows_of(whole) if row[0] >= begin]
     at = begin
     for chunk in found:
@@ -145,7 +146,7 @@ def test_sampled_negatives_are_independent_of_the_start_offset(
 
 
 def test_each_record_gets_negatives_from_the_pool_of_recent_items() -> None:
-    rows = rows_of(drawn(0, [64]))
+    rows = rows_of(read_with_negatives(0, [64]))
     own = {offset // 4: value for offset, value, label in rows if label == 1}
     assert own == {i: i for i in range(200) if i not in BAD}
     negatives = Counter(offset // 4 for offset, _, label in rows if label == 0)

@@ -11,21 +11,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.worker.learning import EXAMPLES, records, unusable
-from tests.worker.streams import whole
+from tests.worker.learning import EXAMPLES, records, reject_all
+from tests.worker.streams import assert_batch_consistent
 from trilith.base.clock import ManualClock
 from trilith.ingest.stream.events import NO_TIME
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.errors import FeatureError
-from trilith.worker.stream.preparation import TOO_FAR_AHEAD, prepare
+from trilith.worker.stream.preparation import TOO_FAR_AHEAD, prepare_batches
 
 if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.worker.stream.micro_batch import MicroBatch
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 
-def changed(good: MicroBatch, column: str, values: dict[int, object]) -> MicroBatch:
+def with_values(good: MicroBatch, column: str, values: dict[int, object]) -> MicroBatch:
     """The records with other values in some rows of a column."""
     names = good.columns.schema.names
     listed = good.columns.column(column).to_pylist()
@@ -36,9 +36,9 @@ def changed(good: MicroBatch, column: str, values: dict[int, object]) -> MicroBa
     return replace(good, columns=pa.RecordBatch.from_arrays(arrays, names=names))
 
 
-def check(batch: Prepared, original: MicroBatch, bad: set[int]) -> None:
+def check(batch: PreparedBatch, original: MicroBatch, bad: set[int]) -> None:
     """Row i of records and batch is the same example; all others are misfits with a reason."""
-    whole(batch.records)
+    assert_batch_consistent(batch.records)
     assert batch.records.spans == batch.batch.spans == original.spans
     assert batch.records.places.tolist() == [p for p in original.places.tolist() if p not in bad]
     assert batch.batch.size == len(batch.records.places)
@@ -51,8 +51,8 @@ def check(batch: Prepared, original: MicroBatch, bad: set[int]) -> None:
 
 @given(bad=st.sets(st.integers(0, 29), max_size=30))
 def test_invalid_records_are_excluded_from_the_prepared_batch(bad: set[int]) -> None:
-    raw = changed(records(100, 130), "click", dict.fromkeys(bad, 7))
-    [batch] = prepare([raw], EXAMPLES, ManualClock(5))
+    raw = with_values(records(100, 130), "click", dict.fromkeys(bad, 7))
+    [batch] = prepare_batches([raw], EXAMPLES, ManualClock(5))
     check(batch, raw, {100 + row for row in bad})
     assert batch.batch.ingest_us == 5
 
@@ -65,20 +65,22 @@ def test_invalid_records_are_excluded_from_the_prepared_batch(bad: set[int]) -> 
 def test_preparing_batches_together_equals_preparing_them_separately(
     bad: set[int], timeless: set[int], size: int
 ) -> None:
-    raw = changed(records(100, 130), "click", dict.fromkeys(bad, 7))
+    raw = with_values(records(100, 130), "click", dict.fromkeys(bad, 7))
     times = np.where(np.isin(np.arange(30), [*timeless]), NO_TIME, raw.event_ts_us)
     raw = replace(raw, event_ts_us=times)
     alone = [part for _, part in raw.split_every(size)]
-    together = list(prepare([raw], EXAMPLES, ManualClock(5), lambda _: size))
-    for batch, other in zip(together, prepare(alone, EXAMPLES, ManualClock(5)), strict=True):
-        whole(batch.records)
+    together = list(prepare_batches([raw], EXAMPLES, ManualClock(5), lambda _: size))
+    for batch, other in zip(
+        together, prepare_batches(alone, EXAMPLES, ManualClock(5)), strict=True
+    ):
+        assert_batch_consistent(batch.records)
         assert batch.records.places.tolist() == other.records.places.tolist()
         assert list(batch.records.invalid_records) == list(other.records.invalid_records)
         assert batch.records.columns.equals(other.records.columns)
-        assert described(batch.batch) == described(other.batch)
+        assert batch_contents(batch.batch) == batch_contents(other.batch)
 
 
-def described(batch: Batch) -> tuple[object, ...]:
+def batch_contents(batch: Batch) -> tuple[object, ...]:
     """All that is in a batch."""
     columns = {
         name: (column.fids.tolist(), None if column.offsets is None else column.offsets.tolist())
@@ -91,17 +93,17 @@ def described(batch: Batch) -> tuple[object, ...]:
 
 def test_batches_without_rows_keep_their_spans() -> None:
     empty, nothing_good = (
-        unusable(records(0, 4)),
-        changed(records(4, 8), "click", dict.fromkeys(range(4), 5)),
+        reject_all(records(0, 4)),
+        with_values(records(4, 8), "click", dict.fromkeys(range(4), 5)),
     )
-    first, second = prepare([empty, nothing_good], EXAMPLES, ManualClock())
+    first, second = prepare_batches([empty, nothing_good], EXAMPLES, ManualClock())
     assert (first.batch.size, first.batch.spans) == (0, empty.spans)
     check(second, nothing_good, {4, 5, 6, 7})
 
 
 def test_stream_without_timestamps_derives_event_time_from_offsets() -> None:
     examples = replace(EXAMPLES, event_time=OffsetClock(start_us=7, step_us=10))
-    [batch] = prepare([records(3, 6)], examples, ManualClock())
+    [batch] = prepare_batches([records(3, 6)], examples, ManualClock())
     assert batch.batch.event_ts_us.tolist() == [37, 47, 57]
 
 
@@ -110,7 +112,7 @@ def test_implausible_timestamp_is_replaced_by_the_previous_records(absurd: set[i
     raw = records(0, 12)
     times = raw.event_ts_us.copy()
     times[list(absurd)] = NO_TIME
-    [batch] = prepare([replace(raw, event_ts_us=times)], EXAMPLES, ManualClock())
+    [batch] = prepare_batches([replace(raw, event_ts_us=times)], EXAMPLES, ManualClock())
     believed = [row for row in range(12) if row not in absurd]
     expected = [max((b for b in believed if b <= row), default=believed[0]) for row in range(12)]
     assert batch.batch.event_ts_us.tolist() == raw.event_ts_us[expected].tolist()
@@ -119,7 +121,9 @@ def test_implausible_timestamp_is_replaced_by_the_previous_records(absurd: set[i
 
 def test_batch_without_any_plausible_timestamp_is_rejected() -> None:
     raw = records(0, 3)
-    [batch] = prepare([replace(raw, event_ts_us=np.full(3, NO_TIME))], EXAMPLES, ManualClock())
+    [batch] = prepare_batches(
+        [replace(raw, event_ts_us=np.full(3, NO_TIME))], EXAMPLES, ManualClock()
+    )
     assert (batch.batch.size, batch.retimed) == (0, 0)
     assert {r.reason for r in batch.records.rejected} == {TOO_FAR_AHEAD}
 
@@ -127,7 +131,7 @@ def test_batch_without_any_plausible_timestamp_is_rejected() -> None:
 def test_each_batch_is_stamped_with_its_read_time() -> None:
     clock = ManualClock(1)
     stamps = []
-    for batch in prepare([records(0, 2), records(2, 4)], EXAMPLES, clock):
+    for batch in prepare_batches([records(0, 2), records(2, 4)], EXAMPLES, clock):
         stamps.append(batch.batch.ingest_us)
         clock.advance_s(2)
     assert stamps == [1, 2_000_001]
@@ -137,4 +141,4 @@ def test_a_missing_column_is_a_feature_error() -> None:
     raw = records(0, 4)
     lacking = replace(raw, columns=raw.columns.drop_columns(["age"]))
     with pytest.raises(FeatureError, match="age"):
-        list(prepare([lacking], EXAMPLES, ManualClock()))
+        list(prepare_batches([lacking], EXAMPLES, ManualClock()))

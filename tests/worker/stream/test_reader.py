@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.worker.streams import order_of, read, reader_of, timed_source, whole
+from tests.worker.streams import assert_batch_consistent, order_of, read, reader_of, timed_source
 from trilith.ingest.errors import SourceError
 from trilith.ps.shard.progress import Progress
 from trilith.worker.stream.reader import LOST
@@ -82,7 +82,7 @@ def resumed(
     reader = reader_of(source, batch_size, JUMP)
     found = list(reader.read(names, states, place=place, only_uneven=only_uneven))
     for batch in found:
-        whole(batch)
+        assert_batch_consistent(batch)
         assert batch.begin == place < batch.end <= batch.begin + batch_size
         place = batch.end
     return found
@@ -160,16 +160,16 @@ def test_each_shard_gets_its_remaining_records_once_from_any_position(
     times: Times, states: list[Positions], chunks: list[int], batch: int
 ) -> None:
     """Also where several workers have fed them, and no shard is ahead of another in all."""
-    states = [within(state, times) for state in states]
+    states = [clamp_positions(state, times) for state in states]
     shards = [ToyShard.at(state) for state in states]
     for piece in resumed(timed_source(times, chunks), states, batch):
         for shard in shards:
             shard.push(piece)
     for shard, state in zip(shards, states, strict=True):
-        assert by_partition(shard.taken) == rest_of(times, state)
+        assert by_partition(shard.taken) == remaining_offsets(times, state)
 
 
-def within(state: Positions, times: Times) -> Positions:
+def clamp_positions(state: Positions, times: Times) -> Positions:
     """A position of 0 is that of a shard which has seen nothing, and may be lacking."""
     reached = {name: min(at, len(times[name])) for name, at in state.items() if name in times}
     return {name: at for name, at in reached.items() if at}
@@ -182,7 +182,9 @@ def by_partition(records: Iterable[Record]) -> dict[str, list[int]]:
     return found
 
 
-def rest_of(times: Mapping[str, Sequence[object]], state: Positions) -> dict[str, list[int]]:
+def remaining_offsets(
+    times: Mapping[str, Sequence[object]], state: Positions
+) -> dict[str, list[int]]:
     rest = {
         name: list(range(state.get(name, 0), len(timestamps))) for name, timestamps in times.items()
     }
@@ -209,7 +211,7 @@ def test_newly_added_partition_does_not_disrupt_resuming(
         for shard in shards:
             shard.push(piece)
     for shard, state in zip(shards, states, strict=True):
-        assert by_partition(shard.taken) == rest_of(grown, state)
+        assert by_partition(shard.taken) == remaining_offsets(grown, state)
     # What some shard had taken before comes again as it was.
     assert contents(again[: max(ends) - min(ends)]) == contents(first[min(ends) : max(ends)])
 
@@ -235,7 +237,7 @@ def test_records_that_cannot_be_reread_are_reported_as_lost_and_skipped(
     with pytest.raises(SourceError, match="p0 at record"):
         found.extend(reader_of(source, batch, JUMP).read(list(times), states, place=place))
     for piece in found:
-        whole(piece)
+        assert_batch_consistent(piece)
         assert piece.begin == place < piece.end <= place + batch
         place = piece.end
         for shard in shards:
@@ -244,7 +246,7 @@ def test_records_that_cannot_be_reread_are_reported_as_lost_and_skipped(
     lowest = min(state.get("p0", 0) for state in states)
     readable = {**times, "p0": times["p0"][: max(left, furthest)]}
     for shard, state in zip(shards, states, strict=True):
-        assert by_partition(shard.taken) == rest_of(readable, state)
+        assert by_partition(shard.taken) == remaining_offsets(readable, state)
     lost = [r.offset for batch in found for r in batch.rejected if r.reason == LOST]
     assert lost == list(range(max(left, lowest), furthest))
 

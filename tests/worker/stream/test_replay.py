@@ -16,14 +16,14 @@ from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.job.opening import stream
 from trilith.ps.stream import Span
-from trilith.worker.stream.replay import ReplaySpec, block_of, with_replays
+from trilith.worker.stream.replay import ReplaySpec, replay_block_span, with_replays
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from trilith.ingest.stream.events import EventChunk
     from trilith.model.batch import Batch
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 SHARE = 0.2
 # The first records that others come before.
@@ -36,13 +36,13 @@ def read(span: Span) -> Batch:
     return batch.batch
 
 
-def replayed(borders: Sequence[int]) -> list[Prepared]:
+def replayed(borders: Sequence[int]) -> list[PreparedBatch]:
     """The stream from the first border to the last, in batches between any two."""
     batches = prepared(*(records(a, b) for a, b in pairwise(borders)))
     return list(with_replays(iter(batches), ReplaySpec(SHARE), read))
 
 
-def earlier_of(batches: Sequence[Prepared]) -> list[int]:
+def replayed_offsets(batches: Sequence[PreparedBatch]) -> list[int]:
     """The offsets of what is replayed, in order."""
     times = [batch.batch.event_ts_us[batch.batch.size - batch.replayed :] for batch in batches]
     return (np.concatenate(times) // 1_000_000).tolist()  # type: ignore[no-any-return]
@@ -50,33 +50,33 @@ def earlier_of(batches: Sequence[Prepared]) -> list[int]:
 
 @given(offset=st.integers(0, 1 << 40), share=st.floats(0.001, 0.5))
 def test_replayed_records_always_precede_the_current_block(offset: int, share: float) -> None:
-    block = block_of("p", offset)
+    block = replay_block_span("p", offset)
     if block is None:
         assert offset < BEGIN
         return
     assert block.begin <= offset < block.end
-    assert block_of("p", block.begin) == block_of("p", block.end - 1) == block
-    assert block_of("p", block.end) != block
-    run = ReplaySpec(share).run_of(block)
+    assert replay_block_span("p", block.begin) == replay_block_span("p", block.end - 1) == block
+    assert replay_block_span("p", block.end) != block
+    run = ReplaySpec(share).replay_range(block)
     assert run.end <= block.begin
     assert run.end - run.begin == round((block.end - block.begin) * share / (1 - share))
 
 
 def test_replay_is_independent_of_batch_boundaries() -> None:
     whole = replayed([BEGIN, END])
-    expected = earlier_of(whole)
+    expected = replayed_offsets(whole)
     assert len(expected) == (END - BEGIN) * SHARE / (1 - SHARE)
     assert max(expected) < BEGIN
     seed = 7
     draw = np.random.default_rng(seed)
     for _ in range(5):
         cuts = sorted(draw.choice(np.arange(BEGIN + 1, END), 6, replace=False).tolist())
-        assert earlier_of(replayed([BEGIN, *cuts, END])) == expected, (seed, cuts)
+        assert replayed_offsets(replayed([BEGIN, *cuts, END])) == expected, (seed, cuts)
 
 
 @pytest.mark.system
 def test_replayed_records_are_trained_on_but_not_counted() -> None:
-    def learned(batches: Sequence[Prepared]) -> tuple[LonelyWorker, str]:
+    def learned(batches: Sequence[PreparedBatch]) -> tuple[LonelyWorker, str]:
         shard = make_shard()
         worker = LonelyWorker([shard])
         assert worker.learn(*batches) == END - BEGIN
@@ -128,4 +128,4 @@ class Emptied:
 def test_silently_deleted_records_raise_a_source_error_on_replay() -> None:
     plan = plan_of(Job(source=Emptied()))
     with pytest.raises(SourceError, match="no longer holds these records"):
-        stream._examples(plan, ManualClock(), {}, Span("p", 20, 30))
+        stream._reread_examples(plan, ManualClock(), {}, Span("p", 20, 30))

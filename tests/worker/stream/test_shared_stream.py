@@ -21,7 +21,9 @@ def never() -> bool:
     return False
 
 
-def shared(items: Iterator[int], followers: int, most_ahead: int = 8) -> SharedStream[int]:
+def make_shared_stream(
+    items: Iterator[int], followers: int, most_ahead: int = 8
+) -> SharedStream[int]:
     return SharedStream(
         items, followers=followers, most_ahead=most_ahead, at_once=3, processor_s=lambda: 0.0
     )
@@ -44,12 +46,12 @@ def test_each_follower_gets_every_item_once_and_items_are_produced_once() -> Non
             made.append(number)
             yield number
 
-    stream = shared(items(), 4)
+    stream = make_shared_stream(items(), 4)
     got: list[list[int]] = [[] for _ in range(4)]
-    in_threads(*(lambda n=n: got[n].extend(stream.follow(n, never)) for n in range(4)))
+    in_threads(*(lambda n=n: got[n].extend(stream.iter_for_follower(n, never)) for n in range(4)))
     assert made == [*range(1_000)]
     assert got == [made] * 4
-    assert stream.is_over
+    assert stream.is_finished
 
 
 def test_follower_lead_is_bounded_and_departed_followers_are_not_awaited() -> None:
@@ -68,13 +70,13 @@ def test_follower_lead_is_bounded_and_departed_followers_are_not_awaited() -> No
         before, stuck_at = stuck_at, len(made)
         return before == stuck_at
 
-    stream = shared(items(), 3, most_ahead=8)
-    slow = stream.follow(0, never)
+    stream = make_shared_stream(items(), 3, most_ahead=8)
+    slow = stream.iter_for_follower(0, never)
     assert next(slow) == 0
-    ahead = [*stream.follow(1, is_stuck)]
+    ahead = [*stream.iter_for_follower(1, is_stuck)]
     assert 8 <= len(ahead) <= 8 + 3
-    stream.leave(0)
-    assert [*stream.follow(2, never)] == [*range(100)]
+    stream.remove_follower(0)
+    assert [*stream.iter_for_follower(2, never)] == [*range(100)]
 
 
 def test_read_error_reaches_each_follower_after_all_earlier_items() -> None:
@@ -82,9 +84,9 @@ def test_read_error_reaches_each_follower_after_all_earlier_items() -> None:
         yield from range(5)
         raise OSError("torn off")
 
-    stream = shared(items(), 2)
+    stream = make_shared_stream(items(), 2)
     for number in range(2):
-        follower = stream.follow(number, never)
+        follower = stream.iter_for_follower(number, never)
         got = [next(follower) for _ in range(5)]
         with pytest.raises(OSError, match="torn off"):
             next(follower)
@@ -92,15 +94,17 @@ def test_read_error_reaches_each_follower_after_all_earlier_items() -> None:
 
 
 def test_waiting_follower_exits_when_canceled() -> None:
-    stream = shared(iter(range(100)), 2, most_ahead=4)
+    stream = make_shared_stream(iter(range(100)), 2, most_ahead=4)
     left = threading.Event()
     got: list[int] = []
-    reader = threading.Thread(target=lambda: got.extend(stream.follow(0, left.is_set)), daemon=True)
+    reader = threading.Thread(
+        target=lambda: got.extend(stream.iter_for_follower(0, left.is_set)), daemon=True
+    )
     reader.start()
     left.set()
     reader.join(_TIMEOUT_S)
     assert not reader.is_alive()
-    assert [*stream.follow(1, never)] == [*range(100)]
+    assert [*stream.iter_for_follower(1, never)] == [*range(100)]
 
 
 def test_concurrency_limit_holds_and_all_followers_get_every_item() -> None:
@@ -112,7 +116,7 @@ def test_concurrency_limit_holds_and_all_followers_get_every_item() -> None:
     found: list[list[int]] = [[] for _ in range(6)]
 
     def learn(follower: int) -> None:
-        for item in shared.follow(follower, never):
+        for item in shared.iter_for_follower(follower, never):
             with counting:
                 at_work[0] += 1
                 most[0] = max(most[0], at_work[0])

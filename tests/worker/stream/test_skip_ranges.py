@@ -8,8 +8,15 @@ from typing import TYPE_CHECKING
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.worker.streams import TIMED, ListSource, read, reader_of, timed_source, whole
-from trilith.ingest.stream.offset_ranges import difference, union
+from tests.worker.streams import (
+    TIMED,
+    ListSource,
+    assert_batch_consistent,
+    read,
+    reader_of,
+    timed_source,
+)
+from trilith.ingest.stream.offset_ranges import difference, union_ranges
 from trilith.model.assembly.label_delay import LabelDelay
 from trilith.ps.stream import EVENT_TIME
 from trilith.worker.stream.delayed import DelayedReader
@@ -42,7 +49,7 @@ def test_batches_with_skips_equal_the_original_batches_minus_skipped_records(
     source = timed_source({"p": times[:SIZE], "q": times[SIZE:-7]}, chunks, bad)
     plain = read(source, batch)
     for filtered, other in zip(drop_skipped(iter(plain), skips), plain, strict=True):
-        whole(filtered)
+        assert_batch_consistent(filtered)
         assert (filtered.begin, filtered.end, filtered.spans) == (
             other.begin,
             other.end,
@@ -85,14 +92,14 @@ def test_early_exit_closes_the_source() -> None:
 
 @given(st.lists(skips_of, max_size=3))
 def test_union_skips_records_in_any_of_its_ranges(several: list[Skips]) -> None:
-    together = union(*several)
+    together = union_ranges(*several)
     for partition in ("p", "q"):
         expected = set().union(*(skipped_offsets(skips, partition) for skips in several))
         assert skipped_offsets(together, partition) == expected
         found = together.get(partition, ())
         assert all(b < e for b, e in found)
         assert all(first[1] < other[0] for first, other in itertools.pairwise(found))
-    assert union(together) == together
+    assert union_ranges(together) == together
 
 
 @given(skips_of, skips_of)
@@ -102,4 +109,4 @@ def test_difference_skips_records_only_in_the_first_range(one: Skips, other: Ski
         expected = skipped_offsets(one, partition) - skipped_offsets(other, partition)
         assert skipped_offsets(found, partition) == expected
         assert (partition in found) == bool(expected)
-    assert union(found) == found
+    assert union_ranges(found) == found

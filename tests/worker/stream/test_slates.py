@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.e2e.jobs import job_text
-from tests.worker.counted import Page, Stream, assert_same_rows, counted, learn, new_shards
-from tests.worker.streams import UNTIMED, ListSource, whole
+from tests.worker.counted import Page, Stream, assert_same_rows, counter_rows, learn, new_shards
+from tests.worker.streams import UNTIMED, ListSource, assert_batch_consistent
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.features import slates
 from trilith.worker.stream import slates as stream_slates
@@ -59,7 +59,7 @@ def test_batches_hold_whole_slates_however_the_stream_is_read(offsets, chunks, b
     resumed = batches_of(keys, chunks, batch_size, bad, found[middle].begin)
     assert outline(resumed) == outline(found[middle:])
     for batch in found:
-        whole(batch)
+        assert_batch_consistent(batch)
         size = batch.end - batch.begin
         assert size <= max(batch_size, REACH)
         for place, start in zip(batch.places.tolist(), batch.slates.tolist(), strict=True):
@@ -102,7 +102,7 @@ def test_interleaved_slates_use_their_first_records_statistics_and_count_once():
     at = next(n for n, name in enumerate(plan.examples.features.statistics.names) if "user" in name)
     views = found[:, at]
     assert views[0] < views[1] == views[3] < expected[2, at]
-    assert_same_rows(mixed, counted(in_order))
+    assert_same_rows(mixed, counter_rows(in_order))
 
 
 def notes_of(folder, files, **changes):
@@ -117,7 +117,7 @@ def notes_of(folder, files, **changes):
         features=[{"name": name, "kind": "categorical"} for name in ("user", "item")],
         **changes,
     )
-    plan = resolve(parse_job(text))
+    plan = resolve_plan(parse_job(text))
     return " ".join(plan.data_notes(plan.source))
 
 

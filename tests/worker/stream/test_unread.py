@@ -30,11 +30,11 @@ class TornSource(ListSource):
     def wait(self, timeout_s: float) -> None:
         """Nothing comes any more."""
 
-    def why_unread(self) -> str | None:
+    def unreadable_reason(self) -> str | None:
         return self.away
 
 
-def read_to_quiet(source: TornSource, unread: ReadFailures) -> int:
+def count_until_idle(source: TornSource, unread: ReadFailures) -> int:
     """How many records are read until there are no more."""
     reader = StreamReader(
         source,
@@ -51,11 +51,11 @@ def test_partition_failure_is_reported_until_the_next_attempt() -> None:
     source = TornSource({"a": 8, "b": 8}, breaks={"b": 4})
     unread = ReadFailures(source)
     assert unread() is None
-    assert read_to_quiet(source, unread) == 12
+    assert count_until_idle(source, unread) == 12
     assert unread() == "b at record 4: torn"
     source.breaks.clear()
-    unread.begin()
-    assert read_to_quiet(source, unread) == 16
+    unread.clear()
+    assert count_until_idle(source, unread) == 16
     assert unread() is None
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from trilith.api.inline.single_records import time_of, value_of
+from trilith.api.inline.single_records import record_time_us, record_value
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.serving.exploration.messages import ask_for_slate, explore_of
+from trilith.serving.exploration.messages import decode_explore, request_slate
 from trilith.serving.exploration.policies import SlateRequest
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.predict.fast_path import FastPathReader
-from trilith.serving.predict.query import read_query, rules_of
+from trilith.serving.predict.query import build_query_rules, read_query
 from trilith.serving.requests import compact_request
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class InlineChooser:
     def __init__(self, engine: Engine, serve: ServingConfig) -> None:
         spec, self._random_share = engine.predictor.spec, serve.random_share
         given = spec, serve.max_candidates, serve.max_ids
-        self._engine, self._rules = engine, rules_of(*given)
+        self._engine, self._rules = engine, build_query_rules(*given)
         self._reader = FastPathReader(*given) if FastPathReader.can_read(spec) else None
         self._columns = {*self._rules.fields, *self._rules.also, *self._rules.histories}
 
@@ -43,21 +43,21 @@ class InlineChooser:
     ) -> Slate:
         """Return the slate for a request, ignoring extra columns. Raises BadRequestError or RecordsError."""
         predictor = self._engine.predictor
-        known = [self._known(candidate) for candidate in candidates]
+        known = [self._known_columns(candidate) for candidate in candidates]
         # Candidates without any of the model's columns are a mistake, which read_query() reports.
-        request = compact_request(self._known(context), known if any(known) else candidates)
-        ask_for_slate(request, places, explore)
+        request = compact_request(self._known_columns(context), known if any(known) else candidates)
+        request_slate(request, places, explore)
         named = None if explore is None else request.explore
-        explore = explore_of(named, request.places, predictor.default_policy)
+        explore = decode_explore(named, request.places, predictor.default_policy)
         wanted = SlateRequest(explore, request_id, self._random_share)
         time, now_us = self._engine.spec.examples.event_time, self._engine.clock.now_us()
-        if isinstance(time, EventTimeSpec) and value_of(context, time.column) is not None:
-            now_us = time_of(context, time, "predicted")
+        if isinstance(time, EventTimeSpec) and record_value(context, time.column) is not None:
+            now_us = record_time_us(context, time, "predicted")
         features = None
         if self._reader is not None:
             parsed = self._reader.decode(request.SerializeToString())
             if isinstance(parsed, WireRequest):
-                features = self._reader.features(parsed, now_us)
+                features = self._reader.extract_features(parsed, now_us)
         if features is None:
             found = predictor.predict(read_query(request, self._rules, now_us), wanted)
         else:
@@ -65,9 +65,11 @@ class InlineChooser:
         assert found.slate is not None  # noqa: S101  # it was requested
         return found.slate
 
-    def _known(self, record: Record) -> Record:
+    def _known_columns(self, record: Record) -> Record:
         if record.keys() <= self._columns:
             return record
         return {
-            name: value for name in self._columns if (value := value_of(record, name)) is not None
+            name: value
+            for name in self._columns
+            if (value := record_value(record, name)) is not None
         }

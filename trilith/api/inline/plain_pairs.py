@@ -10,11 +10,11 @@ import numpy as np
 
 from trilith.base.jit.direct import compiled_for
 from trilith.model.batch import Inputs
-from trilith.model.features.kernels.pair_counts import read_and_count, write_keys
+from trilith.model.features.kernels.pair_counts import read_and_count, write_pair_keys
 from trilith.model.stages.stacking import STACKING
 from trilith.ps.kernels.pull import pull
-from trilith.ps.optimizers.kernels.stacking import add_terms_to_few
-from trilith.ps.optimizers.stacking import examples_of, examples_until_step
+from trilith.ps.optimizers.kernels.stacking import add_terms_holding_gil
+from trilith.ps.optimizers.stacking import examples_until_step, pack_examples
 from trilith.ps.state.kernels.label_counts import add_counts
 from trilith.ps.table.arrays import scratch
 
@@ -39,10 +39,10 @@ class PlainPairs:
     def __init__(
         self, features: FeatureSpec, shard: Shard, steps: ShardSteps, fids: U64, numbers: F32
     ) -> None:
-        counts = features.pairs
+        counts = features.pair_counts
         assert counts is not None  # noqa: S101  # the caller checks it
         self._steps, self._rows = steps, (table := shard.table(counts.table).rows)
-        self._fids, self._numbers, inputs = fids.data, numbers, counts.within(numbers)[0]
+        self._fids, self._numbers, inputs = fids.data, numbers, counts.inputs_view(numbers)[0]
         self._inputs, self._unread = inputs.data, np.full_like(inputs, math.nan).data
         self._members = [*enumerate(map(features.layout.field_names.index, counts.key_rules.ids))]
         codes, arguments = counts.key_arguments(numbers)
@@ -53,9 +53,11 @@ class PlainPairs:
         self._negative, self._positive, self._keys = negative.ravel(), positive.ravel(), keys
         self._buffers = buffers = [array.copy() for array in scratch()]
         self._reads = [
-            _bound(write_keys, *arguments),
-            _bound(pull, table.reading, table.layout, table.policies, keys, rows.ravel(), *buffers),
-            _bound(
+            _bind_kernel(write_pair_keys, *arguments),
+            _bind_kernel(
+                pull, table.reading, table.layout, table.policies, keys, rows.ravel(), *buffers
+            ),
+            _bind_kernel(
                 read_and_count,
                 places,
                 np.arange(2),
@@ -70,7 +72,9 @@ class PlainPairs:
         self._columns, self._logit = np.arange(numbers.shape[1]), np.zeros(1, np.float32)
         self._float32: Any = self._logit.data
         weights = steps.dense_weights(STACKING)
-        self._stack = _bound(add_terms_to_few, numbers, self._columns, weights, self._logit)
+        self._stack = _bind_kernel(
+            add_terms_holding_gil, numbers, self._columns, weights, self._logit
+        )
         fixed = table.arrays, table.layout, table.policies
         varying = table.epoch, keys, self._positive, counts.max_rows, 0, table.removed, *buffers
         add = compiled_for(add_counts, (*fixed, *varying))
@@ -84,7 +88,7 @@ class PlainPairs:
         self._core_logit = self._corrected = 0.0
         self.flush()
 
-    def read(self) -> None:
+    def fill_pair_counts(self) -> None:
         """Write the record's pair counts to its numbers, unless they are there from its prediction."""
         record = self._fids.tobytes() + self._given.tobytes()
         if record != self._record:
@@ -95,7 +99,7 @@ class PlainPairs:
             for call in self._reads:
                 call()
 
-    def corrected(self, prediction: float) -> float:
+    def apply_correction(self, prediction: float) -> float:
         """Return the core's prediction with the regression's correction."""
         if prediction != self._prediction:
             bounded, float32 = prediction, self._float32
@@ -111,14 +115,14 @@ class PlainPairs:
             self._prediction, self._corrected = prediction, float32[0]
         return self._corrected
 
-    def learn(self, prediction: float, label: float, event_ts_us: int) -> float:
+    def train_one(self, prediction: float, label: float, event_ts_us: int) -> float:
         """Train on the record after the core has, and return the corrected prediction from before that."""
-        found = self.corrected(prediction)
+        found = self.apply_correction(prediction)
         self._pending.append((self._numbers.tobytes(), self._core_logit, label))
-        self._add(self._positive if label else self._negative, event_ts_us)
+        self._count_record(self._positive if label else self._negative, event_ts_us)
         return found
 
-    def _add(self, amounts: F32, event_ts_us: int) -> None:
+    def _count_record(self, amounts: F32, event_ts_us: int) -> None:
         """Count the record, which is already pending."""
         self._record = b""
         if event_ts_us > self._event_ts_us:
@@ -128,7 +132,7 @@ class PlainPairs:
                 self._now_s = now_s
         rows, keys = self._rows, self._keys
         if rows.is_closed:  # all keys get the same amounts
-            keys = keys[rows.accepted(keys)]
+            keys = keys[rows.filter_writable(keys)]
         self._count(
             rows.epoch, keys, amounts, self._max_rows, self._now_s, self._removed, *self._buffers
         )
@@ -139,15 +143,15 @@ class PlainPairs:
         """Send the pending examples to the regression, and prepare for the next ones."""
         pending, self._pending = self._pending, []
         if pending:
-            self._steps.apply({STACKING: self._samples(pending)})
+            self._steps.apply({STACKING: self._pending_samples(pending)})
         self._until_step = examples_until_step(self._steps.dense_state(STACKING))
-        self._removed = self._rows.room_for_removals(3 * len(self._keys) * self._until_step)
+        self._removed = self._rows.reserve_removals(3 * len(self._keys) * self._until_step)
 
-    def _samples(self, pending: list[Any]) -> F32:
+    def _pending_samples(self, pending: list[Any]) -> F32:
         numbers, *others = zip(*pending, strict=True)
         values = np.frombuffer(bytearray().join(numbers), np.float32).reshape(len(pending), -1)
         logits, labels = np.array(others, np.float32)
-        return examples_of(values, self._columns, logits, labels, None)
+        return pack_examples(values, self._columns, logits, labels, None)
 
 
 class NumericPairs(PlainPairs):
@@ -163,26 +167,28 @@ class NumericPairs(PlainPairs):
         self._before = self._known.copy()
         self._given_to_stage = Inputs(batch, {}, {}, {**dense, self._loss.variable: self._before})
 
-    def read(self) -> None:
+    def fill_pair_counts(self) -> None:
         self._before[:] = self._known
-        super().read()
+        super().fill_pair_counts()
 
-    def corrected(self, prediction: float) -> float:
-        self._logit[:] = self._loss.logits_of(np.array([prediction], np.float32))
+    def apply_correction(self, prediction: float) -> float:
+        self._logit[:] = self._loss.to_logits(np.array([prediction], np.float32))
         return self._loss.predictions(self._stage.apply(self._logit, self._given_to_stage)).item()
 
-    def learn(self, prediction: float, label: float, event_ts_us: int) -> float:
-        found, given = self.corrected(prediction), self._given_to_stage
+    def train_one(self, prediction: float, label: float, event_ts_us: int) -> float:
+        found, given = self.apply_correction(prediction), self._given_to_stage
         self._pending.append(self._stage.update(self._logit, given.batch, given.dense)[STACKING])
         labels = np.array([label], np.float32)
-        known = self._before if self._before[0] >= 1 else self._loss.known_for(labels, self._before)
-        self._positive[2::3] = self._loss.shares(labels, known)
-        self._add(self._positive, event_ts_us)
+        known = (
+            self._before if self._before[0] >= 1 else self._loss.updated_stats(labels, self._before)
+        )
+        self._positive[2::3] = self._loss.to_unit_interval(labels, known)
+        self._count_record(self._positive, event_ts_us)
         return found
 
-    def _samples(self, pending: list[Any]) -> F32:
+    def _pending_samples(self, pending: list[Any]) -> F32:
         return np.concatenate(pending, axis=1)
 
 
-def _bound(kernel: Any, *arguments: object) -> Callable[[], object]:
+def _bind_kernel(kernel: Any, *arguments: object) -> Callable[[], object]:
     return partial(compiled_for(kernel, arguments), *arguments)

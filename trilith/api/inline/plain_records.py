@@ -22,15 +22,15 @@ from trilith.model.features.categorical import Categorical
 from trilith.model.features.flatten import Flat
 from trilith.model.features.numeric import LARGEST_INPUT, Numeric
 from trilith.model.features.pair_counts import PairCount
-from trilith.model.fids import IDENTITY_BITS, identity_of
+from trilith.model.fids import IDENTITY_BITS, value_identity
 from trilith.model.labeling.labels import USUAL_ENCODING, LabelSpec
-from trilith.model.labeling.outliers import SEEN, extremes_name, is_ordinary, limit_outliers
+from trilith.model.labeling.outliers import SEEN, extremes_name, is_ordinary_label, limit_outliers
 from trilith.model.loss import finite_predictions
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.floor import FLOOR
 from trilith.model.stages.stacking import STACKING
 from trilith.ps.optimizers import Kalman
-from trilith.ps.optimizers.kernels.floor import LABEL, PREDICTION, SLOPE, WEIGHT, run_floor
+from trilith.ps.optimizers.kernels.floor import LABEL, PREDICTION, SLOPE, WEIGHT, train_floor
 from trilith.ps.stream import Span
 from trilith.worker.enrichment import EnrichingLearner
 from trilith.worker.example_learners import ExampleLearner
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 _EXTREMES = extremes_name()
 _NUMBERS = frozenset({int, float, bool, np.int64, np.int32, np.float64, np.float32, np.bool_})
-_identity_of_text = lru_cache(maxsize=1 << 16)(identity_of)
+_identity_of_text = lru_cache(maxsize=1 << 16)(value_identity)
 
 
 class PlainRecords:
@@ -55,7 +55,7 @@ class PlainRecords:
         self._features = features = engine.spec.examples.features
         self._ids = [
             (at, feature.columns[0], feature.slot << IDENTITY_BITS)
-            for at, feature in enumerate(features.with_fids)
+            for at, feature in enumerate(features.fid_features)
         ]
         # The values whose feature IDs are in the example. Training usually follows a prediction of the same record.
         self._values = [object()] * len(self._ids)
@@ -65,13 +65,13 @@ class PlainRecords:
         self._label, self._loss, self._layout = label.column, label.loss, features.layout
         encoding = engine.spec.examples.encodings.get(label.column, USUAL_ENCODING)
         self._binary = (0, 1) if encoding == USUAL_ENCODING else ()  # these need no decoding
-        self._shard, self._model = engine.shards[0], Pipeline.of(engine.spec.make_model())
+        self._shard, self._model = engine.shards[0], Pipeline.from_model(engine.spec.make_model())
         # Views of the dense variables, which are valid until finish().
         self._dense: Mapping[str, F32] = {}
         self._variables = list(self._model.dense_shapes())
         self._sample = np.zeros((4, 1), np.float32)
         self._cells: Any = self._sample.ravel().data  # a memoryview is faster to index
-        self._run_floor = compiled_for(run_floor, (self._sample[0], self._sample))
+        self._run_floor = compiled_for(train_floor, (self._sample[0], self._sample))
         self._fids = np.zeros(len(self._ids), np.uint64)
         self._fid_cells = self._fids.data
         dense, labels = np.zeros((1, features.dense_width), np.float32), np.zeros(1, np.float32)
@@ -79,32 +79,37 @@ class PlainRecords:
         self._batch = Batch(1, {}, dense, times, labels, spans)
         flat = Flat(self._fids, np.array([0, len(self._ids)]), None, None)
         inputs, offsets, _ = self._model.prepare_examples(self._batch, self._shard.pull_dense())
-        self._example = learner.examples_of(self._batch, flat, inputs=inputs.copy(), logits=offsets)
+        self._example = learner.build_push(self._batch, flat, inputs=inputs.copy(), logits=offsets)
         self._label_cell = self._example.labels.data
         self._steps: ShardSteps | None = None
         self._pairs: PlainPairs | None = None
 
     @classmethod
-    def of(cls, engine: Engine, learner: Learner) -> PlainRecords | None:
+    def from_engine(cls, engine: Engine, learner: Learner) -> PlainRecords | None:
         """Return the fast path for an engine, or None if its model needs the general path."""
         spec, examples = engine.spec, engine.spec.examples
-        features, label, model = examples.features, examples.label, Pipeline.of(spec.make_model())
+        features, label, model = (
+            examples.features,
+            examples.label,
+            Pipeline.from_model(spec.make_model()),
+        )
         extras = (
             *(examples.explode, examples.named, examples.weight, examples.sampling),
             *(examples.checks, features.computed, features.held),
-            *(enricher is not features.pairs for enricher in features.enrichers),
+            *(enricher is not features.pair_counts for enricher in features.enrichers),
             *(features.slate_columns, spec.train.unique, model.offsets),
             *(correction.name != STACKING for correction in model.corrections),
         )
         is_plain = (
             not any(extras)
             and all(
-                table.is_state or isinstance(table.rule, Kalman) for table in spec.shards[0].tables
+                table.is_state_table or isinstance(table.rule, Kalman)
+                for table in spec.shards[0].tables
             )
             and features.missing == USUAL_MISSING
             and not any("." in name for name in examples.columns)
-            and 0 < len(features.slots) == len(features.with_fids)
-            and all(type(feature) is Categorical for feature in features.with_fids)
+            and 0 < len(features.slots) == len(features.fid_features)
+            and all(type(feature) is Categorical for feature in features.fid_features)
             and all(
                 type(feature) is Numeric
                 and (feature.normalised, feature.transform, feature.missing) == (True, "none", None)
@@ -122,53 +127,53 @@ class PlainRecords:
 
     def predict(self, record: Mapping[str, Any]) -> float | None:
         """Return a record's prediction, or None if the record needs the general path."""
-        if not self._read(record):
+        if not self._load_record(record):
             return None
-        steps = self._steps or self._begin()
+        steps = self._steps or self._begin_steps()
         if self._numbers:
             self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense)
         found = steps.predict()
         if self._pairs is not None:
-            self._pairs.read()
-            found = None if found is None else self._pairs.corrected(found)
+            self._pairs.fill_pair_counts()
+            found = None if found is None else self._pairs.apply_correction(found)
         if found is not None and self._model.floors and self._dense[FLOOR].item(SLOPE) < 1:
-            return self._floored(found, 0.0, 0.0)
+            return self._apply_floor(found, 0.0, 0.0)
         return self._predict_as_served() if found is None else found
 
-    def learn(self, record: Mapping[str, Any], event_ts_us: int) -> tuple[float, float] | None:
+    def train_one(self, record: Mapping[str, Any], event_ts_us: int) -> tuple[float, float] | None:
         """Train on a record and return its prediction before and after the floor, or None for the general path."""
         label: Any = record.get(self._label)
-        if type(label) not in _NUMBERS or not self._read(record):
+        if type(label) not in _NUMBERS or not self._load_record(record):
             return None
         loss = self._loss
         least = 0 if loss.is_of_amounts else -loss.largest_label
         if not (least <= label <= loss.largest_label if loss.of_numbers else label in self._binary):
             return None
         self._label_cell[0] = label
-        steps = self._steps or self._begin()
+        steps = self._steps or self._begin_steps()
         updates = self._limit_label() if loss.of_numbers else {}
         if updates is None:
             return None
         if self._numbers:
             self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense, updates)
         if self._pairs is None:
-            found = steps.learn(event_ts_us, updates)
+            found = steps.train_one(event_ts_us, updates)
         else:
-            self._pairs.read()
-            found = self._pairs.learn(steps.learn(event_ts_us, updates), label, event_ts_us)
-        return found, self._floored(found, label, 1.0) if self._model.floors else found
+            self._pairs.fill_pair_counts()
+            found = self._pairs.train_one(steps.train_one(event_ts_us, updates), label, event_ts_us)
+        return found, self._apply_floor(found, label, 1.0) if self._model.floors else found
 
     def _limit_label(self) -> dict[str, F32] | None:
         """Limit a numeric label, and return the updates of the dense variables, or None if it is skipped."""
         extremes = self._dense[_EXTREMES]
-        if is_ordinary(self._label_cell[0], extremes):
+        if is_ordinary_label(self._label_cell[0], extremes):
             extremes[0, SEEN] += 1
             return {}
         limited, updates = limit_outliers(self._batch, self._loss, self._dense)
         self._example.labels[:] = limited.labels
         return updates if limited.weights is None else None
 
-    def _floored(self, prediction: float, label: float, weight: float) -> float:
+    def _apply_floor(self, prediction: float, label: float, weight: float) -> float:
         self._cells[PREDICTION], self._cells[LABEL], self._cells[WEIGHT] = prediction, label, weight
         self._run_floor(self._dense[FLOOR], self._sample)
         return float(self._cells[PREDICTION])
@@ -182,10 +187,10 @@ class PlainRecords:
         if steps is not None and span.begin < span.end:
             steps.finish(span)
 
-    def _begin(self) -> ShardSteps:
-        self._steps = self._shard.steps(self._example)
+    def _begin_steps(self) -> ShardSteps:
+        self._steps = self._shard.begin_steps(self._example)
         self._dense = {name: self._steps.dense_weights(name) for name in self._variables}
-        if self._features.pairs is not None:
+        if self._features.pair_counts is not None:
             record = self._fids, self._batch.dense
             given = self._features, self._shard, self._steps, *record
             if self._loss.of_numbers:
@@ -194,12 +199,12 @@ class PlainRecords:
                 self._pairs = PlainPairs(*given)
         return self._steps
 
-    def _read(self, record: Mapping[str, Any]) -> bool:
+    def _load_record(self, record: Mapping[str, Any]) -> bool:
         """Write a record's feature IDs and numbers into the example. Return False if a value is unusual."""
         for at, column, prefix in self._ids:
             if (value := record.get(column)) is self._values[at]:
                 continue
-            identity = _identity_of_text(value) if type(value) is str else identity_of(value)
+            identity = _identity_of_text(value) if type(value) is str else value_identity(value)
             if identity is None:
                 return False
             self._fid_cells[at], self._values[at] = prefix | identity, value

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.tools.scoring.regrouping import Spill, whole_slates
+from trilith.tools.scoring.regrouping import Spill, regroup_by_slate
 from trilith.tools.scoring.scorers import StoredScorer
 
 if TYPE_CHECKING:
@@ -27,16 +27,20 @@ class Predictions(NamedTuple):
     rejected: dict[int, str]
 
 
-def predicted(engine: Engine, reader: ExampleReader, chunks: Iterable[EventChunk]) -> Predictions:
+def predict_chunks(
+    engine: Engine, reader: ExampleReader, chunks: Iterable[EventChunk]
+) -> Predictions:
     """Predict every record, or every item if records have lists. Raises FeatureError or ServingError."""
     if not reader.slate_columns:
-        return _predicted(engine, reader, chunks)
+        return _score_chunks(engine, reader, chunks)
     with TemporaryDirectory(prefix="trilith-") as folder:
         spill = Spill(Path(folder, "records"))
-        return _predicted(engine, reader, whole_slates(chunks, reader.slate_keys, spill))
+        return _score_chunks(engine, reader, regroup_by_slate(chunks, reader.slate_keys, spill))
 
 
-def _predicted(engine: Engine, reader: ExampleReader, chunks: Iterable[EventChunk]) -> Predictions:
+def _score_chunks(
+    engine: Engine, reader: ExampleReader, chunks: Iterable[EventChunk]
+) -> Predictions:
     scorer, outputs = StoredScorer(engine.predictor), len(reader.answers)
     records: list[I64] = [np.empty(0, np.int64)]
     values: list[F32] = [np.empty((0, outputs), np.float32)]
@@ -44,7 +48,7 @@ def _predicted(engine: Engine, reader: ExampleReader, chunks: Iterable[EventChun
     for chunk in chunks:
         without = {record.offset: record.reason for record in chunk.rejected}
         if len(chunk.offsets):
-            examples = reader.examples_of(chunk)
+            examples = reader.build_examples(chunk)
             records.append(chunk.offsets[examples.rows])
             values.append(np.full((len(examples.rows), outputs), np.nan, np.float32))
             if len(examples.usable):

@@ -9,14 +9,14 @@ import numpy as np
 
 from trilith.base.errors import SpecError
 from trilith.model.fids import IDENTITY_BITS
-from trilith.model.models.recommender import Recommending
+from trilith.model.models.recommender import RecommenderCore
 from trilith.model.recommender.tables import ITEMS
-from trilith.ps.state.names import name_tables_in
+from trilith.ps.state.names import filter_name_tables
 from trilith.serving.predict.given_histories import user_histories
-from trilith.serving.predict.query import rules_of
-from trilith.serving.recommend.messages import recommendation_from
-from trilith.serving.recommend.recommender import recommender_of
-from trilith.serving.recommend.request_rules import context_of
+from trilith.serving.predict.query import build_query_rules
+from trilith.serving.recommend.messages import build_recommendation
+from trilith.serving.recommend.recommender import build_recommender
+from trilith.serving.recommend.request_rules import context_query
 
 if TYPE_CHECKING:
     from trilith.api.inline.served_inputs import ServedInputs
@@ -33,7 +33,7 @@ class InlineRecommender:
     def __init__(self, engine: Engine, serve: ServingConfig, served: ServedInputs | None) -> None:
         """Create the recommender. Raises SpecError if the model does not recommend."""
         self._spec = engine.predictor.spec
-        found = recommender_of(
+        found = build_recommender(
             engine.predictor,
             serve.recommend,
             engine.clock,
@@ -46,8 +46,8 @@ class InlineRecommender:
                 "item=...), or train it with serve={'recommend': {'item': FEATURE}}"
             )
         self._engine, self._recommender, self._served = engine, found, served
-        found.retriever.before_scan = self._load
-        self._rules = rules_of(self._spec, serve.max_candidates, serve.max_ids)
+        found.retriever.before_scan = self._refresh_catalog
+        self._rules = build_query_rules(self._spec, serve.max_candidates, serve.max_ids)
         self._model = engine.spec.make_model()
         self._loaded_at: int | None = None
 
@@ -63,7 +63,7 @@ class InlineRecommender:
         users = [history.by for history in user_histories(spec) if history.by in ids][:1] or list(
             ids
         )
-        if isinstance(model, Recommending):
+        if isinstance(model, RecommenderCore):
             users = [model.options.user]
         elif spec.selection is not None and spec.selection.user is not None:
             users = [spec.selection.user]
@@ -77,9 +77,9 @@ class InlineRecommender:
     def recommend(self, request: pb.RecommendRequest) -> Recommendation:
         """Return the response to a request. Raises BadRequestError."""
         engine, recommender = self._engine, self._recommender
-        context = context_of(request, self._rules, engine.clock.now_us())
+        context = context_query(request, self._rules, engine.clock.now_us())
         if not recommender.is_sourced:
-            self._load()
+            self._refresh_catalog()
         best = recommender.recommend(request, context)
         if (
             self._served is not None
@@ -91,22 +91,22 @@ class InlineRecommender:
         if recommender.is_sourced:
             # Count the items on the shards, as there is no replica. One row holds totals and is not an item.
             among = max(sum(len(shard.table(ITEMS)) for shard in engine.shards) - 1, 0)
-        return recommendation_from(prediction, best.items, among, best.reasons, best.next_page)
+        return build_recommendation(prediction, best.items, among, best.reasons, best.next_page)
 
-    def _load(self) -> None:
+    def _refresh_catalog(self) -> None:
         """Bring the catalog up to date if the model has read records since the last time."""
         if (trained := self._engine.shards[0].trained.records) != self._loaded_at:
-            self._recommender.keeper.load(self._items())
+            self._recommender.keeper.load(self._named_item_fids())
             self._loaded_at = trained
 
-    def _items(self) -> U64:
+    def _named_item_fids(self) -> U64:
         """Return the feature IDs of all items whose original ID is stored."""
         [slot] = (
             feature.slot
-            for feature in self._spec.with_fids
+            for feature in self._spec.fid_features
             if feature.name == self._spec.recommended
         )
         shards = self._engine.shards
-        [names, *_] = name_tables_in(table.name for table in shards[0].spec.tables)
+        [names, *_] = filter_name_tables(table.name for table in shards[0].spec.tables)
         fids = np.concatenate([shard.table(names).export().fids for shard in shards])
         return np.sort(fids[fids >> np.uint64(IDENTITY_BITS) == slot])

@@ -9,7 +9,7 @@ from trilith.engine.engine import Engine
 from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.shard.shard import Shard
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe_model
 from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
@@ -29,23 +29,23 @@ class EngineCopy:
     ids: Mapping[str, Any] = field(default_factory=dict)
 
 
-def copy_of(engine: Engine) -> EngineCopy:
-    engine.ids.settle()
+def copy_state(engine: Engine) -> EngineCopy:
+    engine.ids.flush()
     shards = [encode_block(engine.export(shard, 0)) for shard in engine.shards]
     worker = engine.ledger.state().encode()
-    return EngineCopy(describe(engine.spec.shards), shards, worker, dict(engine.ids.values))
+    return EngineCopy(describe_model(engine.spec.shards), shards, worker, dict(engine.ids.values))
 
 
-def from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
+def engine_from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
     """Return an engine with a copy's state. `spec` must come from the definition of the same model."""
-    spec = spec.fitted(TrainedModel(copy.description, is_loaded=True))
+    spec = spec.with_stored_model(TrainedModel(copy.description, is_loaded=True))
     spec = replace(spec, shards=spec.shard_specs(len(copy.shards)))
     shards = [Shard(shard) for shard in spec.shards]
     for shard, data in zip(shards, copy.shards, strict=True):
         block = replace(decode_block(data), model=shard.spec.model)
         for name, rows in block.tables.items():
             shard.load(name, rows, fresh=True)
-        shard.adopt(block)
+        shard.finish_restore(block)
     engine = Engine.adopt(spec, clock, shards, WorkerState.decode(copy.worker))
     engine.ids.values.update(copy.ids)
     return engine

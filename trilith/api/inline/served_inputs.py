@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.columns.arrow import without
-from trilith.model.columns.packed import pack
-from trilith.model.columns.values import texts
+from trilith.model.columns.arrow import nullify_where
+from trilith.model.columns.packed import pack_column
+from trilith.model.columns.values import as_strings
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -37,14 +37,16 @@ class ServedInputs:
         while self._items > _MOST_ITEMS:
             self._items -= len(self._requests.popitem(last=False)[1][0])
 
-    def of(self, request_ids: Column, items: Column) -> Column:
+    def lookup(self, request_ids: Column, items: Column) -> Column:
         """Return the packed inputs of some records, with null for those that match no response."""
         values, is_lacking = (
             np.zeros((len(items), self._width), np.float32),
             np.ones(len(items), np.bool_),
         )
-        pairs = zip(texts(request_ids)[0].to_pylist(), texts(items)[0].to_pylist(), strict=True)
+        pairs = zip(
+            as_strings(request_ids)[0].to_pylist(), as_strings(items)[0].to_pylist(), strict=True
+        )
         for row, (request_id, item) in enumerate(pairs):
             if (served := self._requests.get(request_id or "")) and item in served[0]:
                 values[row], is_lacking[row] = served[1][served[0].index(item)], False
-        return without(pack(values), is_lacking)
+        return nullify_where(pack_column(values), is_lacking)

@@ -10,22 +10,22 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.api.inline.plain_records import PlainRecords
-from trilith.api.inline.predictions import predicted
+from trilith.api.inline.predictions import predict_chunks
 from trilith.base.interrupts import deferred_interrupts
 from trilith.ingest.errors import RecordsError
-from trilith.ingest.events_service.python_records import values_column
-from trilith.ingest.sources.json_values import member
+from trilith.ingest.events_service.python_records import values_to_column
+from trilith.ingest.sources.json_values import get_member
 from trilith.ingest.stream.events import EventChunk
 from trilith.job.model_spec import source_columns
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
-from trilith.model.columns.packed import members_of
-from trilith.model.columns.times import plain_time_us
+from trilith.model.columns.packed import packed_members
+from trilith.model.columns.times import scalar_time_us
 from trilith.model.features.rows import InputRows
 from trilith.ps.stream import Span
 from trilith.tools.scoring.records import ExampleReader
 from trilith.worker.step import BatchResult
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import Prepared, prepare
+from trilith.worker.stream.preparation import PreparedBatch, prepare_batches
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -59,7 +59,7 @@ class SingleRecords:
         # The previous record's time, if it jumped so far ahead that a second record must confirm it.
         self._doubted_us: int | None = None
         self._offset = engine.client.positions().get(_PARTITION, 0)
-        self._plain = PlainRecords.of(engine, self._learner)
+        self._plain = PlainRecords.from_engine(engine, self._learner)
         # The records of the fast path that are not in the metrics yet, with their times and predictions.
         # The list is flat, because thousands of tuples would trigger full garbage collections.
         self._unscored: list[Any] = []
@@ -70,7 +70,7 @@ class SingleRecords:
         if found is not None:
             return [found]
         engine = self._engine
-        available = [name for name in self._columns if value_of(record, name) is not None]
+        available = [name for name in self._columns if record_value(record, name) is not None]
         reader = ExampleReader(
             replace(engine.spec.examples, explode=None),
             available,
@@ -78,19 +78,19 @@ class SingleRecords:
             engine.event_ts_us,
             has=lambda _: False,
         )
-        columns = _columns_of([record], reader.columns)
+        columns = _records_to_columns([record], reader.columns)
         chunk = EventChunk(Span(_PARTITION, 0, 1), np.zeros(1, np.int64), columns)
-        values, rejected = predicted(engine, reader, [chunk])
+        values, rejected = predict_chunks(engine, reader, [chunk])
         if rejected:
             raise RecordsError(f"the record cannot be predicted: {rejected[0]}")
         first: list[float] = values[0].tolist()
         return first
 
-    def learn(self, record: Record) -> None:
+    def train_one(self, record: Record) -> None:
         """Train on a record, which the caller must not change. Raises RecordsError, and then changes nothing."""
         event_ts_us = self._event_time(record)
         try:
-            prediction = None if self._plain is None else self._plain.learn(record, event_ts_us)
+            prediction = None if self._plain is None else self._plain.train_one(record, event_ts_us)
             if prediction is not None:
                 self._unscored += record, event_ts_us, prediction[0], prediction[1]
         except KeyboardInterrupt as error:  # deferring Ctrl-C would cost as much as the step
@@ -99,12 +99,12 @@ class SingleRecords:
         if prediction is None or len(self._unscored) >= _ENTRIES * _SCORED_TOGETHER:
             self.flush()
         if prediction is None:
-            ready = self._ready(record, event_ts_us)
+            ready = self._prepare_record(record, event_ts_us)
             with deferred_interrupts():
-                self._learner.offer(ready)
-                self._learner.advance()
+                self._learner.enqueue(ready)
+                self._learner.train_next()
                 self._offset += 1
-                self._engine.ledger.account(*self._learner.collect()[0])
+                self._engine.ledger.record_outcome(*self._learner.collect()[0])
                 self._engine.forget_changes()
 
     def flush(self) -> None:
@@ -117,21 +117,23 @@ class SingleRecords:
             self._offset += len(records)
             self._plain.finish(Span(_PARTITION, self._offset - len(records), self._offset))
             if records:
-                prepared = self._prepared(self._micro_batch(records, times, back=len(records)))
+                prepared = self._prepare_batch(self._micro_batch(records, times, back=len(records)))
                 unshrunk, final = np.array(predictions, np.float32)
-                self._engine.ledger.account(prepared, BatchResult(final, unshrunk=unshrunk))
+                self._engine.ledger.record_outcome(prepared, BatchResult(final, unshrunk=unshrunk))
                 self._engine.forget_changes()
 
-    def _ready(self, record: Record, event_ts_us: int) -> Ready:
-        prepared = self._prepared(self._micro_batch([record], [event_ts_us]))
+    def _prepare_record(self, record: Record, event_ts_us: int) -> Ready:
+        prepared = self._prepare_batch(self._micro_batch([record], [event_ts_us]))
         for rejected in prepared.records.rejected:
             found = "" if rejected.value is None else f" (found {rejected.value})"
             raise RecordsError(f"the record cannot be trained on: {rejected.reason}{found}")
-        return next(self._engine.learners.readied([prepared], self._learner))
+        return next(self._engine.learners.prepare_batches([prepared], self._learner))
 
-    def _prepared(self, records: MicroBatch) -> Prepared:
+    def _prepare_batch(self, records: MicroBatch) -> PreparedBatch:
         spec = self._engine.spec
-        [prepared] = prepare([records], spec.examples, self._engine.clock, None, spec.train.unique)
+        [prepared] = prepare_batches(
+            [records], spec.examples, self._engine.clock, None, spec.train.unique
+        )
         return prepared
 
     def _micro_batch(
@@ -146,7 +148,7 @@ class SingleRecords:
             (self._offset - back,),
             None,
             np.arange(place, place + count),
-            _columns_of(records, self._columns),
+            _records_to_columns(records, self._columns),
             np.array(times, np.int64),
         )
 
@@ -155,9 +157,9 @@ class SingleRecords:
         trained, time = self._shard.trained, self._time
         if time is None:
             return self._clock.start_us + trained.records * self._clock.step_us
-        if value_of(record, time.column) is None:
+        if record_value(record, time.column) is None:
             return trained.event_ts_us
-        found = time_of(record, time, "trained on")
+        found = record_time_us(record, time, "trained on")
         doubted, self._doubted_us = self._doubted_us, None
         if not trained.event_ts_us or found - trained.event_ts_us <= self._max_jump_us:
             return found
@@ -168,29 +170,35 @@ class SingleRecords:
         return trained.event_ts_us
 
 
-def time_of(record: Record, time: EventTimeSpec, use: str) -> int:
+def record_time_us(record: Record, time: EventTimeSpec, use: str) -> int:
     """Return a record's time in microseconds. Raises RecordsError, with `use` as the verb of its message."""
-    value = value_of(record, time.column)
-    found = plain_time_us(value, time.format) if time.zone is None else None
+    value = record_value(record, time.column)
+    found = scalar_time_us(value, time.format) if time.zone is None else None
     if found is None:
-        rows = InputRows(_columns_of([record], [time.column]), np.zeros(1, np.int64))
+        rows = InputRows(_records_to_columns([record], [time.column]), np.zeros(1, np.int64))
         found = int(time.extract(rows)[0])
         for rejection in rows.rejections.values():
             raise RecordsError(f"the record cannot be {use}: {rejection.reason} (found {value})")
     return found
 
 
-def value_of(record: Record, column: str) -> Any:
+def record_value(record: Record, column: str) -> Any:
     """Return a record's value in a column, which may be a member such as "user.id", or None."""
-    return record.get(column) if column in record or "." not in column else member(record, column)
+    return (
+        record.get(column) if column in record or "." not in column else get_member(record, column)
+    )
 
 
-def _columns_of(records: Sequence[Record], names: Iterable[str]) -> pa.RecordBatch:
+def _records_to_columns(records: Sequence[Record], names: Iterable[str]) -> pa.RecordBatch:
     """Return these fields of the records as columns. Raises RecordsError for a value of an unsupported type."""
     columns = {}
     for name in names:
-        values = [value_of(record, name) if "." in name else record.get(name) for record in records]
+        values = [
+            record_value(record, name) if "." in name else record.get(name) for record in records
+        ]
         columns[name] = (
-            pa.array(values, pa.binary()) if members_of(name) else values_column(name, values)
+            pa.array(values, pa.binary())
+            if packed_members(name)
+            else values_to_column(name, values)
         )
     return pa.RecordBatch.from_pydict(columns or {"nothing": pa.nulls(len(records))})

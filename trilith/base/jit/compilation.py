@@ -20,7 +20,7 @@ _counts: dict[int, tuple[list[None], int]] = {}
 
 
 @contextmanager
-def counting_tasks(total: int) -> Iterator[Callable[[], None]]:
+def track_task_progress(total: int) -> Iterator[Callable[[], None]]:
     """Report the progress of `total` tasks through `task_progress`. Yield a function that counts one as done."""
     done: list[None] = []
     _counts[id(done)] = done, total
@@ -58,7 +58,7 @@ def on_first_compile(show: Callable[[str], object]) -> Iterator[None]:
         yield
 
 
-def announce(kernel: str) -> None:
+def notify_compile_started(kernel: str) -> None:
     """Notify the subscribers of a compilation, which may run in a child process."""
     for subscriber in _subscribers.copy():
         subscriber(kernel)
@@ -69,7 +69,7 @@ def after_compile(method: Callable[[], None]) -> None:
     _resumers.add(WeakMethod(method, _resumers.discard))
 
 
-def listen_to_numba() -> None:
+def subscribe_to_numba_events() -> None:
     """Subscribe to numba's compilation events. Call this once."""
     from numba.core import event
 
@@ -77,7 +77,7 @@ def listen_to_numba() -> None:
         def on_start(self, event: Any) -> None:
             _in_progress.append(event.data["dispatcher"].py_func.__name__)
             if len(_in_progress) == 1:
-                announce(_in_progress[0])
+                notify_compile_started(_in_progress[0])
 
         def on_end(self, event: Any) -> None:
             del event

@@ -29,7 +29,7 @@ def compile_lock(path: Path) -> Iterator[None]:
         yield
         return
     try:
-        _wait_for(fd)
+        _wait_for_lock(fd)
         yield
     finally:
         # Waiters already have the file open. A later process creates a new one and finds the kernel cached.
@@ -38,7 +38,7 @@ def compile_lock(path: Path) -> Iterator[None]:
         os.close(fd)
 
 
-def _wait_for(fd: int) -> None:
+def _wait_for_lock(fd: int) -> None:
     deadline_s = time.monotonic() + _TIMEOUT_S
     while time.monotonic() < deadline_s:
         try:

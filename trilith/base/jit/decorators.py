@@ -13,10 +13,10 @@ from typing import Any, TypeVar, cast
 import numba
 
 from trilith.base import PACKAGE_ROOT
-from trilith.base.jit.compilation import listen_to_numba
-from trilith.base.jit.numba_private import OPTIONS, Helper, add_cache
+from trilith.base.jit.compilation import subscribe_to_numba_events
+from trilith.base.jit.numba_private import OPTIONS, KernelHelper, add_cache
 
-# The most elements that a brief_kernel should process, at about 10 ns each.
+# The most elements that a gil_kernel should process, at about 10 ns each.
 BRIEF = 4_096
 # Trilith's imported kernels by name, such as ps.kernels.pull.pull.
 KERNELS: dict[str, Any] = {}
@@ -25,7 +25,7 @@ CALLS: dict[object, list[dict[str, str]]] = {}
 _Fn = TypeVar("_Fn", bound=Callable[..., Any])
 _njit: Any = partial(numba.njit, **OPTIONS)
 
-listen_to_numba()
+subscribe_to_numba_events()
 
 
 @cache
@@ -45,10 +45,10 @@ def kernel(fn: _Fn) -> _Fn:
 
     The kernel releases the GIL and cannot allocate. Division by zero follows IEEE 754, so it never raises.
     """
-    return _cached(_njit(), fn)
+    return _compile_with_cache(_njit(), fn)
 
 
-def _cached(compiled: Callable[[_Fn], Any], fn: _Fn) -> _Fn:
+def _compile_with_cache(compiled: Callable[[_Fn], Any], fn: _Fn) -> _Fn:
     dispatcher = compiled(fn)
     package, _, name = f"{fn.__module__}.{fn.__qualname__}".partition(".")
     is_ours = package == "trilith"
@@ -61,7 +61,7 @@ def _cached(compiled: Callable[[_Fn], Any], fn: _Fn) -> _Fn:
     return cast("_Fn", dispatcher)
 
 
-def called_with(**arrays: str) -> Callable[[_Fn], _Fn]:
+def with_signature(**arrays: str) -> Callable[[_Fn], _Fn]:
     """Declare a kernel's array types for ahead-of-time compilation. Put this decorator above `@kernel`.
 
     Each keyword lists parameter names: `matrices` are 2-D, `cubes` are 3-D, and `read_only` arrays are not
@@ -75,19 +75,19 @@ def called_with(**arrays: str) -> Callable[[_Fn], _Fn]:
     return declare
 
 
-def brief_kernel(fn: _Fn) -> _Fn:
+def gil_kernel(fn: _Fn) -> _Fn:
     """Compile a function like `kernel`, but keep the GIL. Use this for calls with at most BRIEF elements.
 
     Releasing and reacquiring a contended GIL costs two thread switches, which takes longer than such a call.
     """
-    return _cached(_njit(nogil=False), fn)
+    return _compile_with_cache(_njit(nogil=False), fn)
 
 
 def inlined(fn: _Fn) -> _Fn:
     """Compile a helper that only other kernels call. LLVM inlines it, and it is not cached separately."""
-    return cast("_Fn", Helper(fn, {**OPTIONS, "forceinline": True}))
+    return cast("_Fn", KernelHelper(fn, {**OPTIONS, "forceinline": True}))
 
 
 def out_of_line(fn: _Fn) -> _Fn:
     """Compile a rarely called kernel helper without forcing inlining, so that its callers stay small."""
-    return cast("_Fn", Helper(fn, OPTIONS))
+    return cast("_Fn", KernelHelper(fn, OPTIONS))

@@ -19,7 +19,7 @@ def compiled_for(kernel: Any, arguments: Iterable[object]) -> Callable[..., Any]
     return found
 
 
-def resolved_once(kernel: _Fn) -> _Fn:
+def bypass_dispatch(kernel: _Fn) -> _Fn:
     """Return a function that skips a kernel's dispatch. All its calls must pass the same types."""
     compiled: Callable[..., Any] | None = None
 

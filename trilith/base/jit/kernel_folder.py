@@ -43,27 +43,27 @@ class KernelFolder:
     def __init__(self, path: Path, target: Target) -> None:
         self.path = path
         self.target = target
-        self._contents = {"made_with": _made_with(), "target": asdict(target)}
+        self._contents = {"made_with": _build_environment(), "target": asdict(target)}
         self._has_reported = False
 
     def read(self, kernel: str, types: str) -> bytes | None:
         """Return a kernel's compiled code for these argument types, or None if it is missing or corrupt."""
-        file = self._file(kernel, types)
+        file = self._kernel_path(kernel, types)
         try:
             data = file.read_bytes()
         except FileNotFoundError:
-            self.missed(kernel, types, "is missing")
+            self.record_miss(kernel, types, "is missing")
             return None
         except OSError as error:
-            self.missed(kernel, types, f"cannot be read ({error.strerror})")
+            self.record_miss(kernel, types, f"cannot be read ({error.strerror})")
             return None
         checksum, code = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
         if checksum != _checksum(file, code):
-            self.missed(kernel, types, "is corrupt")
+            self.record_miss(kernel, types, "is corrupt")
             return None
         return code
 
-    def missed(self, kernel: str, types: str, why: str) -> None:
+    def record_miss(self, kernel: str, types: str, why: str) -> None:
         """Log that a kernel could not be loaded from this folder. Only the first miss is a warning."""
         logger.debug("kernel %s(%s) %s", kernel, types, why)
         if not self._has_reported:
@@ -74,7 +74,7 @@ class KernelFolder:
                 *(VARIABLE, self.path, kernel, why, self.path),
             )
 
-    def _file(self, kernel: str, types: str) -> Path:
+    def _kernel_path(self, kernel: str, types: str) -> Path:
         """Return a kernel's file path, which includes a hash of the library versions and target CPU."""
         key = _digest(json.dumps([self._contents, types], sort_keys=True).encode())
         return self.path / f"{kernel}-{key.hex()}{_SUFFIX}"
@@ -87,8 +87,8 @@ class WritableKernelFolder(KernelFolder):
         """Create the folder, and delete kernels of other versions or targets. Raises KernelFolderError."""
         super().__init__(path, target)
         self.added = 0
-        self._missed: set[tuple[str, str]] = set()
-        self._offered: dict[tuple[str, str], bytes] = {}
+        self._cache_misses: set[tuple[str, str]] = set()
+        self._offered_code: dict[tuple[str, str], bytes] = {}
         contents = json.dumps(self._contents, indent=2).encode()
         try:
             path.mkdir(parents=True, exist_ok=True)
@@ -104,44 +104,44 @@ class WritableKernelFolder(KernelFolder):
                     file.unlink()
             write_atomically(path / _CONTENTS, contents)
         except OSError as error:
-            raise self._unwritable(error) from error
+            raise self._write_error(error) from error
 
     def files(self) -> Sequence[Path]:
         """Return the folder's kernel files, sorted."""
         return sorted(self.path.glob(f"*-{'[0-9a-f]' * 2 * _CHECKSUM_BYTES}{_SUFFIX}"))
 
-    def missed(self, kernel: str, types: str, why: str) -> None:
+    def record_miss(self, kernel: str, types: str, why: str) -> None:
         del why
-        self._missed.add((kernel, types))
+        self._cache_misses.add((kernel, types))
 
-    def offer(self, kernel: str, types: str, code: bytes, cpu: str) -> None:
+    def add_kernel(self, kernel: str, types: str, code: bytes, cpu: str) -> None:
         """Buffer a newly compiled kernel for save(), if it targets the folder's CPU."""
         if cpu == self.target.cpu:
-            self._offered[kernel, types] = code
+            self._offered_code[kernel, types] = code
 
     def save(self) -> None:
         """Write the newly compiled kernels to the folder. Raises KernelFolderError on failure."""
-        if lost := self._missed - self._offered.keys():
+        if lost := self._cache_misses - self._offered_code.keys():
             raise KernelFolderError(
-                f"numba {_made_with()['numba']} did not export kernel {min(lost)[0]} for "
+                f"numba {_build_environment()['numba']} did not export kernel {min(lost)[0]} for "
                 f"{self.target.cpu}; install a supported numba version or a newer Trilith"
             )
         try:
-            for key in self._missed:
-                file, code = self._file(*key), self._offered[key]
+            for key in self._cache_misses:
+                file, code = self._kernel_path(*key), self._offered_code[key]
                 write_atomically(file, _checksum(file, code) + code)
         except OSError as error:
-            raise self._unwritable(error) from error
-        self.added += len(self._missed)
-        self._missed, self._offered = set(), {}
+            raise self._write_error(error) from error
+        self.added += len(self._cache_misses)
+        self._cache_misses, self._offered_code = set(), {}
 
-    def _unwritable(self, error: OSError) -> KernelFolderError:
+    def _write_error(self, error: OSError) -> KernelFolderError:
         return KernelFolderError(
             f"cannot write to {self.path}: {error.strerror}; choose a writable folder with free space"
         )
 
 
-def open_folder(path: Path) -> KernelFolder:
+def open_kernel_folder(path: Path) -> KernelFolder:
     """Open a kernel folder. Raises KernelFolderError if this process cannot run its kernels."""
     try:
         contents = json.loads((path / _CONTENTS).read_bytes())
@@ -153,12 +153,12 @@ def open_folder(path: Path) -> KernelFolder:
         ) from error
     except (ValueError, KeyError, TypeError) as error:
         raise KernelFolderError(f"the kernel folder's {_CONTENTS} is corrupt") from error
-    for name, ours in _made_with().items():
+    for name, ours in _build_environment().items():
         if theirs.get(name) != ours:
             raise KernelFolderError(
                 f"the kernel folder was built with {name} {theirs.get(name)}, but this process has {ours}"
             )
-    if lacking := target.lacking():
+    if lacking := target.missing_features():
         raise KernelFolderError(
             f"the kernel folder was built for {target.cpu}, but this CPU lacks {', '.join(lacking)}"
         )
@@ -168,13 +168,13 @@ def open_folder(path: Path) -> KernelFolder:
 _filling: list[WritableKernelFolder] = []
 
 
-def fill(folder: WritableKernelFolder) -> None:
+def use_writable_folder(folder: WritableKernelFolder) -> None:
     """Load kernels from `folder`, and add missing ones to it. Call this before importing any kernel."""
     _filling[:] = [folder]
 
 
 @cache
-def folder_in_use() -> KernelFolder | None:
+def active_kernel_folder() -> KernelFolder | None:
     """Return this process's kernel folder, or None if there is none or it is unusable (which is logged)."""
     if _filling:
         return _filling[0]
@@ -182,7 +182,7 @@ def folder_in_use() -> KernelFolder | None:
     if not named:
         return None
     try:
-        return open_folder(Path(named).absolute())
+        return open_kernel_folder(Path(named).absolute())
     except KernelFolderError as error:
         logger.warning(
             "%s=%s cannot be used: %s. Kernels are compiled at run time, which can take a minute. "
@@ -196,7 +196,7 @@ def folder_in_use() -> KernelFolder | None:
 
 
 @cache
-def _made_with() -> dict[str, str]:
+def _build_environment() -> dict[str, str]:
     """Return the platform, library versions and source hash that compiled kernels depend on."""
     from importlib.metadata import version
 

@@ -21,23 +21,27 @@ class Target:
     cpu: str
     needs: tuple[str, ...] = ()
 
-    def lacking(self) -> list[str]:
+    def missing_features(self) -> list[str]:
         """Return the required features that this machine's CPU lacks."""
-        return sorted({*self.needs} - {*_own_features()})
+        return sorted({*self.needs} - {*_host_cpu_features()})
 
 
 def portable_target() -> Target:
     """Return a target that nearly all servers of this architecture, including this one, can run."""
     wide = Target("x86-64-v3", _X86_64_V3)
-    return wide if platform.machine() == "x86_64" and not wide.lacking() else Target("generic")
+    return (
+        wide
+        if platform.machine() == "x86_64" and not wide.missing_features()
+        else Target("generic")
+    )
 
 
 def native_target() -> Target:
     """Return a target that uses every feature of this machine's CPU."""
-    return Target(llvm.get_host_cpu_name(), _own_features())
+    return Target(llvm.get_host_cpu_name(), _host_cpu_features())
 
 
-def _own_features() -> tuple[str, ...]:
+def _host_cpu_features() -> tuple[str, ...]:
     try:
         features = llvm.get_host_cpu_features()
     except RuntimeError:  # LLVM cannot detect features here, so numba uses none

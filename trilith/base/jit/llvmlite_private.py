@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 
-def compile_for(function: Any, features: str) -> None:
+def set_target_features(function: Any, features: str) -> None:
     """Make LLVM compile an IR function for `features`, such as "+avx512f". Call it only on a CPU that has them."""
     function.attributes.add("noinline")
     # llvmlite's own add() rejects attributes that have a value.

@@ -27,10 +27,10 @@ from trilith.base.jit.compile_lock import compile_lock
 from trilith.base.jit.kernel_folder import (
     KernelFolder,
     WritableKernelFolder,
-    folder_in_use,
+    active_kernel_folder,
     write_atomically,
 )
-from trilith.base.jit.parallel import delegating_misses, report_miss
+from trilith.base.jit.parallel import delegate_cache_misses, report_cache_miss
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -66,18 +66,18 @@ _PROBES: dict[str, Callable[[], object]] = {
 
 
 @cache
-def _falls_back(effect: str) -> bool:
+def _needs_fallback(effect: str) -> bool:
     """Return whether this numba version needs the fallback with this effect. Warn if it does."""
     try:
         _PROBES[effect]()
     except (AttributeError, TypeError) as error:
-        _warn_about_other_numba(str(error), effect)
+        _warn_unsupported_numba(str(error), effect)
         return True
     return False
 
 
 @cache
-def _warn_about_other_numba(why: str, effect: str) -> None:
+def _warn_unsupported_numba(why: str, effect: str) -> None:
     logger.warning(
         "numba %s has internals that this Trilith version does not support (%s), so %s. Install a "
         "supported numba version or upgrade Trilith.",
@@ -94,15 +94,15 @@ def add_cache(dispatcher: Any, digest: str, name: str | None) -> bool:
         if name is None:
             _enable_cache(dispatcher, digest)
         else:
-            dispatcher._cache = _FolderFirst(dispatcher, digest, name)
-            dispatcher.compile = delegating_misses(dispatcher.compile, name)
+            dispatcher._cache = _PrecompiledFirstCache(dispatcher, digest, name)
+            dispatcher.compile = delegate_cache_misses(dispatcher.compile, name)
     except AttributeError as error:
-        _warn_about_other_numba(str(error), _UNCACHED)
+        _warn_unsupported_numba(str(error), _UNCACHED)
         return False
     return True
 
 
-class _CheckedFiles:
+class _ChecksummedCacheFiles:
     """A kernel's cache files, one per signature and CPU. Each has a checksum of its code and its sources.
 
     This replaces numba's index, which points to outdated code after an interrupted write, and which misses
@@ -118,7 +118,7 @@ class _CheckedFiles:
     def load(self, key: Any) -> Any:
         # The code may refer to a type that no longer exists.
         with suppress(FileNotFoundError, AttributeError, ImportError):
-            checksum, _, code = self._file(key).read_bytes().partition(b"\n")
+            checksum, _, code = self._cache_path(key).read_bytes().partition(b"\n")
             if checksum == self._checksum(code):
                 saved_key, parts = pickle.loads(code)  # noqa: S301  # it is machine code, which is run
                 return parts if saved_key == key else None
@@ -126,11 +126,11 @@ class _CheckedFiles:
 
     def save(self, key: Any, parts: Any) -> None:
         code = _core.serialize.dumps((key, parts))
-        write_atomically(self._file(key), self._checksum(code) + b"\n" + code)
+        write_atomically(self._cache_path(key), self._checksum(code) + b"\n" + code)
 
-    def _file(self, key: Any) -> Path:
+    def _cache_path(self, key: Any) -> Path:
         signature, cpu, *_ = key
-        name = sha256(f"{_spelled(signature)} {cpu}".encode()).hexdigest()[:16]
+        name = sha256(f"{_format_signature(signature)} {cpu}".encode()).hexdigest()[:16]
         return self.path.with_suffix(f".{name}.nbc")
 
     def _checksum(self, code: bytes) -> bytes:
@@ -142,7 +142,7 @@ def _enable_cache(dispatcher: Any, digest: str) -> None:
 
     numba raises if it can write to neither the source directory nor the user's cache, as in some containers.
     """
-    if _falls_back(_UNCACHED):
+    if _needs_fallback(_UNCACHED):
         return
     try:
         dispatcher.enable_caching()
@@ -151,10 +151,10 @@ def _enable_cache(dispatcher: Any, digest: str) -> None:
             return
         dispatcher.enable_caching()
     # numba raises OSError by default, but a full disk must not stop a process that can run uncached.
-    dispatcher._cache._guard_against_spurious_io_errors = _without_cache
+    dispatcher._cache._guard_against_spurious_io_errors = _tolerate_cache_errors
     dispatcher._cache.load_overload = partial(_load_overload, dispatcher._cache)
     dispatcher._cache._impl.rebuild = _load_compiled
-    dispatcher._cache._cache_file = _CheckedFiles(dispatcher, digest)
+    dispatcher._cache._cache_file = _ChecksummedCacheFiles(dispatcher, digest)
     _compile_under_lock(dispatcher)
 
 
@@ -181,10 +181,10 @@ def _compile_under_lock(dispatcher: Any) -> None:
 
     compiler.compile = compile_or_load
     # numba would save the result of compile() again, but it is already saved.
-    cache.save_overload = _leave_it
+    cache.save_overload = _skip_save
 
 
-def _leave_it(types: Any, compiled: Any) -> None:
+def _skip_save(types: Any, compiled: Any) -> None:
     del types, compiled
 
 
@@ -193,12 +193,12 @@ def _load_overload(cache: Any, signature: Any, target: Any) -> Any:
 
     Kernels do not use numba's runtime, and a cache miss initializes the compiler anyway.
     """
-    with _without_cache():
+    with _tolerate_cache_errors():
         return cache._load_overload(signature, target)
 
 
 @contextmanager
-def _without_cache() -> Iterator[None]:
+def _tolerate_cache_errors() -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -215,7 +215,7 @@ def _cache_in_temporary_folder() -> bool:
     """Make this process and its children cache in a temporary directory. Return False if there is none."""
     advice = "set NUMBA_CACHE_DIR to a writable, persistent directory"
     try:
-        folder = _own_temporary_folder()
+        folder = _private_temp_folder()
     except OSError:
         logger.warning(
             "compiled kernels cannot be cached, so every start recompiles them: %s", advice
@@ -228,7 +228,7 @@ def _cache_in_temporary_folder() -> bool:
     return True
 
 
-def _own_temporary_folder() -> Path:
+def _private_temp_folder() -> Path:
     """Return this user's cache directory in the temp folder, or a new one if other users can write to it."""
     folder = Path(tempfile.gettempdir()) / f"trilith-kernels-{os.getuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)
@@ -239,7 +239,7 @@ def _own_temporary_folder() -> Path:
     return Path(tempfile.mkdtemp(prefix="trilith-kernels-"))
 
 
-class _FolderFirst:
+class _PrecompiledFirstCache:
     """A cache that tries precompiled kernels (base.jit.kernel_folder) before numba's regular cache.
 
     The regular cache is opened only on a miss, so a process that finds all its kernels writes nothing, and
@@ -250,59 +250,59 @@ class _FolderFirst:
 
     def __init__(self, dispatcher: Any, digest: str, name: str) -> None:
         self._dispatcher, self._digest, self._name = dispatcher, digest, name
-        self._usual = dispatcher._cache  # until it is opened, one that holds nothing
+        self._default_cache = dispatcher._cache  # until it is opened, one that holds nothing
         self._is_open = False
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._usual, name)
+        return getattr(self._default_cache, name)
 
     def load_overload(self, signature: Any, target: Any) -> Any:
-        folder, types = folder_in_use(), _spelled(signature)
+        folder, types = active_kernel_folder(), _format_signature(signature)
         code = None if folder is None else folder.read(self._name, types)
         if folder is not None and code is not None:
             try:
                 parts = pickle.loads(code)  # noqa: S301  # it is machine code, which is run
                 return _load_compiled(target, parts)
             except (AttributeError, ImportError, TypeError) as error:
-                folder.missed(
+                folder.record_miss(
                     self._name, types, f"cannot be loaded by this numba version ({error})"
                 )
         if not self._is_open:
             self._is_open = True
-            self._open_usual(folder)
-        found = self._usual.load_overload(signature, target)
-        if found is None and isinstance(self._usual, _core.caching.FunctionCache):
-            report_miss()
+            self._open_numba_cache(folder)
+        found = self._default_cache.load_overload(signature, target)
+        if found is None and isinstance(self._default_cache, _core.caching.FunctionCache):
+            report_cache_miss()
         return found
 
-    def _open_usual(self, folder: KernelFolder | None) -> None:
+    def _open_numba_cache(self, folder: KernelFolder | None) -> None:
         dispatcher = self._dispatcher
         try:
-            dispatcher._cache = copy(self._usual)  # what fails halfway spoils the copy
+            dispatcher._cache = copy(self._default_cache)  # what fails halfway spoils the copy
             _enable_cache(dispatcher, self._digest)
-            self._usual = dispatcher._cache
+            self._default_cache = dispatcher._cache
             if isinstance(folder, WritableKernelFolder):
-                self._offer_to(folder, self._usual._cache_file)
+                self._mirror_to_folder(folder, self._default_cache._cache_file)
         except AttributeError as error:
-            _warn_about_other_numba(str(error), _UNCACHED)
+            _warn_unsupported_numba(str(error), _UNCACHED)
         finally:
             dispatcher._cache = self
 
-    def _offer_to(self, folder: WritableKernelFolder, cache_file: Any) -> None:
+    def _mirror_to_folder(self, folder: WritableKernelFolder, cache_file: Any) -> None:
         """Copy each compiled kernel to `folder` whenever numba loads it from its cache or saves it there."""
         load, save, dumps = cache_file.load, cache_file.save, _core.serialize.dumps
 
-        def offered(key: Any, parts: Any) -> Any:
+        def copy_to_folder(key: Any, parts: Any) -> Any:
             if parts is not None:
                 signature, (_, cpu, _), *_ = key
-                folder.offer(self._name, _spelled(signature), dumps(parts), cpu)
+                folder.add_kernel(self._name, _format_signature(signature), dumps(parts), cpu)
             return parts
 
-        cache_file.load = lambda key: offered(key, load(key))
-        cache_file.save = lambda key, parts: save(key, offered(key, parts))
+        cache_file.load = lambda key: copy_to_folder(key, load(key))
+        cache_file.save = lambda key, parts: save(key, copy_to_folder(key, parts))
 
 
-def _spelled(signature: Any) -> str:
+def _format_signature(signature: Any) -> str:
     return ", ".join(map(str, signature))
 
 
@@ -313,26 +313,26 @@ def _load_compiled(target: Any, parts: tuple[Any, ...]) -> Any:
     code, but needs it only to compile another kernel that calls this one.
     """
     rebuild = partial(_core.compiler.CompileResult._rebuild, target)
-    if _falls_back(_SLOW_LOADING):
+    if _needs_fallback(_SLOW_LOADING):
         return rebuild(*parts)
     try:
         (name, kind, (machine_code, bitcode)), description, *others = parts
         # numba would find the entry point's name in the IR.
         target.codegen()._engine._defined_symbols.add(description.llvm_cpython_wrapper_name)
     except (AttributeError, TypeError, ValueError) as error:
-        _warn_about_other_numba(type(error).__name__, _SLOW_LOADING)
+        _warn_unsupported_numba(type(error).__name__, _SLOW_LOADING)
         return rebuild(*parts)
-    compiled = rebuild((name, kind, (machine_code, _no_bitcode())), description, *others)
+    compiled = rebuild((name, kind, (machine_code, _empty_bitcode())), description, *others)
     compiled.library._get_module_for_linking = cache(partial(llvm.parse_bitcode, bitcode))
     return compiled
 
 
 @cache
-def _no_bitcode() -> bytes:
+def _empty_bitcode() -> bytes:
     return bytes(llvm.parse_assembly("").as_bitcode())
 
 
-class Helper:
+class KernelHelper:
     """A function that is compiled into the kernels that call it. Python can call it too, as tests do.
 
     numba optimizes each `njit` function, generates its machine code and wraps it for Python and C, once for
@@ -355,14 +355,17 @@ class Helper:
     @cached_property
     def _numba_type_(self) -> Any:
         """The type that numba gives this object if a kernel refers to it."""
-        if _falls_back(_SLOW_COMPILING):
+        if _needs_fallback(_SLOW_COMPILING):
             return self._dispatcher._numba_type_
         # numba offers a template plain types first, and constants only if that fails.
-        members = {"key": self, "generic": lambda _, args, named: self._typed(args, named)}
+        members = {
+            "key": self,
+            "generic": lambda _, args, named: self._resolve_signature(args, named),
+        }
         base = _core.typing.templates.AbstractTemplate
         return _core.types.Function(type(self.py_func.__name__, (base,), members))
 
-    def _typed(self, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+    def _resolve_signature(self, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Return the signature of a call with these argument types. Compile the function if they are new."""
         parameters = signature(self.py_func)
         types = parameters.bind(*args, **named).args

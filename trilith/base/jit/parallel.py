@@ -13,7 +13,7 @@ from collections import deque
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.jit.compilation import announce, counting_tasks
+from trilith.base.jit.compilation import notify_compile_started, track_task_progress
 from trilith.base.machine import available_cpus, free_memory_bytes
 from trilith.base.system import has_memory_files
 
@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 # The peak memory of a process that compiles the largest kernel, with a margin.
 _COMPILER_BYTES = 600 << 20
 
-# `compiler` is the _Compiler of the current thread while it runs tasks.
+# `compiler` is the _CompilerProcess of the current thread while it runs tasks.
 _thread = threading.local()
 
 
@@ -38,22 +38,22 @@ def run_compiling(tasks: Sequence[Callable[[], object]], *, processes: int | Non
     processes: The most child processes. The default depends on the free CPUs and memory. With 1, this process
         compiles.
     """
-    with counting_tasks(len(tasks)) as count_one:
-        _Run(tasks, processes, count_one).finish()
+    with track_task_progress(len(tasks)) as count_one:
+        _TaskRunner(tasks, processes, count_one).finish()
 
 
 class _NotCachedError(Exception):
     """A kernel is not in the cache, and a child process should compile it."""
 
 
-def report_miss() -> None:
+def report_cache_miss() -> None:
     """Keep numba from compiling a kernel that is not cached, if this thread has a child process for that."""
     if getattr(_thread, "compiler", None) is not None:
         raise _NotCachedError
 
 
-def delegating_misses(load_or_compile: Callable[[Any], Any], name: str) -> Callable[[Any], Any]:
-    """Wrap a kernel's compile function, so that it waits for a child process after `report_miss`."""
+def delegate_cache_misses(load_or_compile: Callable[[Any], Any], name: str) -> Callable[[Any], Any]:
+    """Wrap a kernel's compile function, so that it waits for a child process after `report_cache_miss`."""
 
     def compile_signature(signature: Any) -> Any:
         try:
@@ -71,7 +71,7 @@ def delegating_misses(load_or_compile: Callable[[Any], Any], name: str) -> Calla
     return compile_signature
 
 
-class _Run:
+class _TaskRunner:
     """A queue of tasks, and the threads that run them. Each thread has at most one child process."""
 
     def __init__(
@@ -80,13 +80,13 @@ class _Run:
         processes: int | None,
         count_one: Callable[[], None],
     ) -> None:
-        self._tasks, self._processes, self._count_one = deque(tasks), processes, count_one
+        self._tasks, self._processes, self._on_task_done = deque(tasks), processes, count_one
         self._threads: list[threading.Thread] = []
         self._errors: list[BaseException] = []
 
     def finish(self) -> None:
         try:
-            self._work()
+            self._run_tasks()
             # A thread adds the next one before it ends, so this loop sees them all.
             for thread in self._threads:
                 thread.join()
@@ -95,37 +95,37 @@ class _Run:
         if self._errors:
             raise self._errors[0]
 
-    def spread(self) -> bool:
+    def try_add_thread(self) -> bool:
         """Start another thread if a core and a task are left. Return whether to use child processes at all."""
         if self._processes is None:
             self._processes = min(available_cpus(), free_memory_bytes() // _COMPILER_BYTES)
         if self._tasks and len(self._threads) + 1 < self._processes:
-            thread = threading.Thread(target=self._help, name="compile", daemon=True)
+            thread = threading.Thread(target=self._run_helper_thread, name="compile", daemon=True)
             self._threads.append(thread)
             thread.start()
         return self._processes > 1
 
-    def _help(self) -> None:
+    def _run_helper_thread(self) -> None:
         try:
-            self._work()
+            self._run_tasks()
         except BaseException as error:  # noqa: BLE001  # finish() raises it
             self._errors.append(error)
             self._tasks.clear()
 
-    def _work(self) -> None:
-        with _Compiler(self.spread).of_this_thread():
-            while (task := self._next()) is not None:
+    def _run_tasks(self) -> None:
+        with _CompilerProcess(self.try_add_thread).bind_to_thread():
+            while (task := self._pop_task()) is not None:
                 task()
-                self._count_one()
+                self._on_task_done()
 
-    def _next(self) -> Callable[[], object] | None:
+    def _pop_task(self) -> Callable[[], object] | None:
         try:
             return self._tasks.popleft()
         except IndexError:
             return None
 
 
-class _Compiler:
+class _CompilerProcess:
     """A child process that compiles kernels into the cache. It starts on first use, if `may_start` agrees."""
 
     def __init__(self, may_start: Callable[[], bool]) -> None:
@@ -133,7 +133,7 @@ class _Compiler:
         self._child: Any = None
 
     @contextmanager
-    def of_this_thread(self) -> Iterator[None]:
+    def bind_to_thread(self) -> Iterator[None]:
         outer, _thread.compiler = getattr(_thread, "compiler", None), self
         try:
             yield
@@ -150,7 +150,7 @@ class _Compiler:
         try:
             if self._child is None and not self._start():
                 return False
-            announce(name.rpartition(".")[2])
+            notify_compile_started(name.rpartition(".")[2])
             self._child[1].send((name, signature))
             return bool(self._child[1].receive()[0])
         except (OSError, EOFError) as error:

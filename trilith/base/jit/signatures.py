@@ -33,14 +33,14 @@ def signatures_of(name: str) -> list[tuple[Any, ...]]:
     hints = get_type_hints(fn, localns=vars(arrays))
     return [
         tuple(
-            _typeof(_synthetic(name, hints[name], call))
+            _typeof(_dummy_argument(name, hints[name], call))
             for name in inspect.signature(fn).parameters
         )
         for call in CALLS.get(KERNELS[name], [{}])
     ]
 
 
-def _synthetic(name: str, hint: Any, call: dict[str, str]) -> object:
+def _dummy_argument(name: str, hint: Any, call: dict[str, str]) -> object:
     """Build a dummy value from a parameter's type hint, so that numba can infer the parameter's type."""
     if hint == arrays.Int:
         return 0
@@ -48,7 +48,7 @@ def _synthetic(name: str, hint: Any, call: dict[str, str]) -> object:
         if not issubclass(hint, tuple):
             return hint()
         fields = get_type_hints(hint, localns=vars(arrays))
-        return hint(*(_synthetic(*field, {}) for field in fields.items()))
+        return hint(*(_dummy_argument(*field, {}) for field in fields.items()))
     # An array: ndarray[shape, dtype[kind]], or NDArray[kind] where that is an alias of its own.
     kind = get_args(hint)[-1]
     is_in = {key for key, names in call.items() if name in names.split()}

@@ -20,9 +20,9 @@ from trilith.base.rpc.grpc_private import NewCall
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from trilith.base.rpc.backlog import Backlog
-    from trilith.base.rpc.brief_calls import BriefCalls
-    from trilith.base.rpc.call_threads import CallThreads, ScheduledCall
+    from trilith.base.rpc.backlog import BacklogEstimator
+    from trilith.base.rpc.brief_calls import FastCallDispatcher
+    from trilith.base.rpc.call_threads import CallThreadPool, ScheduledCall
     from trilith.base.rpc.slow_clients import UnfinishedCalls
     from trilith.base.rpc.stream_window import StreamLimits
 
@@ -37,41 +37,41 @@ _MOST_WAITING = 64
 _QUEUE, _QUEUE_S = 4, 1.0
 
 
-def _reject(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:
+def _abort_overloaded(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:
     context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, _BEHIND)
     raise AssertionError("context.abort() did not raise")
 
 
 # The handler that an interceptor returns to reject a call when the server is overloaded.
-REJECTION: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handler(_reject)
+REJECTION: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handler(_abort_overloaded)
 
 
-def rejection_aside() -> grpc.RpcMethodHandler[Any, Any]:
+def overload_rejection_handler() -> grpc.RpcMethodHandler[Any, Any]:
     """Return a handler that rejects calls under overload. It runs in its own thread to bypass the queue."""
-    reject: Any = partial(_reject)
+    reject: Any = partial(_abort_overloaded)
     reject.experimental_thread_pool = ThreadPoolExecutor(1, "refusals")
     return grpc.stream_unary_rpc_method_handler(reject)
 
 
-class Arrived(NamedTuple):
+class ReceivedRequest(NamedTuple):
     """A received gRPC request. `body` is None if the request is missing or exceeds the memory budget."""
 
     body: bytes | None
     has_room: bool
 
 
-class Arrivals:
+class ReceiveFirstExecutor:
     """A thread-safe executor for gRPC that starts a call only once its request has arrived."""
 
     def __init__(
         self,
-        threads: CallThreads,
+        threads: CallThreadPool,
         unfinished: UnfinishedCalls,
         max_bytes: int,
         rejected: Callable[[str, grpc.StatusCode], None],
-        backlog: Backlog,
+        backlog: BacklogEstimator,
         windows: StreamLimits,
-        brief: BriefCalls,
+        brief: FastCallDispatcher,
         *,
         bounds_wait: bool,
     ) -> None:
@@ -92,16 +92,16 @@ class Arrivals:
         """Schedule a gRPC call, or reject it and return None if the server is overloaded."""
         call = NewCall(fn, args)
         method = getattr(call.behavior, REQUEST_FIRST, None)
-        if call.behavior is REJECTION.stream_unary or self._is_too_late(method, call):
+        if call.behavior is REJECTION.stream_unary or self._will_miss_deadline(method, call):
             call.reject(_BEHIND.encode())
-            if self._windows.may_narrow:
-                self._windows.narrow(call.place, call.peer)
+            if self._windows.can_reduce_limit:
+                self._windows.reduce_limit(call.raw_call, call.peer)
             return None
-        if method is None or self._has_queue():
+        if method is None or self._is_backlogged():
             return self._threads.submit(fn, *args, **kwargs)
-        job = self._threads.new_job()
+        job = self._threads.create_call()
 
-        def arrived(body: bytes | None, *, is_cancelled: bool) -> None:
+        def on_request_received(body: bytes | None, *, is_cancelled: bool) -> None:
             if not self._unfinished.remove(call):
                 self._rejected(method, grpc.StatusCode.CANCELLED)
             if is_cancelled:
@@ -109,31 +109,31 @@ class Arrivals:
                 self._threads.detach(job)
                 return
             job.work = call.with_request(self.admit(body, was_slow=not job.is_counted))
-            self._brief.begin(job, method, len(body or b""))
+            self._brief.schedule(job, method, len(body or b""))
 
         self._unfinished.add(call, job)
-        call.receive(arrived, _log)
+        call.receive(on_request_received, _log_start_failure)
         return job
 
-    def _is_too_late(self, method: str | None, call: NewCall) -> bool:
+    def _will_miss_deadline(self, method: str | None, call: NewCall) -> bool:
         """Return whether the call's deadline will certainly pass before it gets a response."""
         if method is None or not self._bounds_wait:
             return False
         # Its turn comes in about wait_s. Leave a margin, because needless rejections cause retries.
-        if call.left_s > self._backlog.wait_s / 2:
+        if call.remaining_s > self._backlog.wait_s / 2:
             return False
         self._was_late = True
         self._rejected(method, grpc.StatusCode.RESOURCE_EXHAUSTED)
         return True
 
-    def _has_queue(self) -> bool:
+    def _is_backlogged(self) -> bool:
         """Return whether many calls are waiting for a thread, or recently were."""
         now_s = time.monotonic()
-        if self._threads.waiting > _QUEUE:
+        if self._threads.waiting_count > _QUEUE:
             self._queue_until_s = now_s + _QUEUE_S
         return now_s < self._queue_until_s
 
-    def were_late(self) -> bool:
+    def take_late_flag(self) -> bool:
         """Return whether any call has arrived too late to meet its deadline since the previous check."""
         was_late, self._was_late = self._was_late, False
         return was_late
@@ -142,30 +142,30 @@ class Arrivals:
         self, method: str, requests: Iterator[bytes], context: grpc.ServicerContext
     ) -> bytes | None:
         """Wait for the request of this thread's call. gRPC raises here if the call is canceled."""
-        self._unfinished.add(context, self._threads.current)
+        self._unfinished.add(context, self._threads.current_call)
         try:
             return next(requests, None)
         finally:
             if not self._unfinished.remove(context):
                 self._rejected(method, grpc.StatusCode.CANCELLED)
 
-    def admit(self, body: bytes | None, *, was_slow: bool = False) -> Arrived:
+    def admit(self, body: bytes | None, *, was_slow: bool = False) -> ReceivedRequest:
         """Reserve memory for a request body. A body that arrived slowly is rejected if the queue is long."""
         size = len(body or b"")
-        if was_slow and self._threads.waiting > _MOST_WAITING:
-            return Arrived(None, has_room=False)
+        if was_slow and self._threads.waiting_count > _MOST_WAITING:
+            return ReceivedRequest(None, has_room=False)
         with self._lock:
             if size > self._bytes_left:
-                return Arrived(None, has_room=False)
+                return ReceivedRequest(None, has_room=False)
             self._bytes_left -= size
-        return Arrived(body, has_room=True)
+        return ReceivedRequest(body, has_room=True)
 
-    def leave(self, request: Arrived) -> None:
+    def release(self, request: ReceivedRequest) -> None:
         """Release a finished request's memory reservation."""
         if request.has_room:
             with self._lock:
                 self._bytes_left += len(request.body or b"")
 
 
-def _log(error: Exception) -> None:
+def _log_start_failure(error: Exception) -> None:
     logger.error("failed to start a gRPC call", exc_info=error)

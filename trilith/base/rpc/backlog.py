@@ -27,7 +27,7 @@ _STILL_S, _STILL = 0.1, 10.0
 _PERIOD_S = 2.0
 
 
-class Backlog:
+class BacklogEstimator:
     """A thread-safe estimator of whether a new call would wait too long in the queue."""
 
     def __init__(self, clock: Clock, waiting: Callable[[], int]) -> None:
@@ -35,51 +35,51 @@ class Backlog:
         self._clock = clock
         self._waiting = waiting
         self._lock = threading.Lock()
-        self._each_s = 0.0
-        self._responded_s: float | None = None
+        self._mean_call_s = 0.0
+        self._last_response_s: float | None = None
         self._period_ends_s = -math.inf
-        self._shortest_s = self._shortest_before_s = math.inf
+        self._min_wait_s = self._previous_min_wait_s = math.inf
 
-    def requested(self, left_s: float) -> None:
+    def record_deadline(self, left_s: float) -> None:
         """Record the time left until a call's deadline, which is inf if it has none."""
         now_s = self._clock.monotonic_s()
-        if left_s >= self._shortest_s and now_s < self._period_ends_s:
+        if left_s >= self._min_wait_s and now_s < self._period_ends_s:
             return
         with self._lock:
             if now_s >= self._period_ends_s:
                 is_next = now_s < self._period_ends_s + _PERIOD_S
-                self._shortest_before_s = self._shortest_s if is_next else math.inf
-                self._shortest_s = math.inf
+                self._previous_min_wait_s = self._min_wait_s if is_next else math.inf
+                self._min_wait_s = math.inf
                 self._period_ends_s = now_s + _PERIOD_S
-            self._shortest_s = min(self._shortest_s, left_s)
+            self._min_wait_s = min(self._min_wait_s, left_s)
 
-    def responded(self) -> None:
+    def record_response(self) -> None:
         """Record a completed response. Do not call this for a call that its client abandoned.
 
         If the queue was empty, the response counts as taking no time, which lowers the estimated delay.
         """
         now_s = self._clock.monotonic_s()
         with self._lock:
-            took_s = 0.0 if self._responded_s is None else now_s - self._responded_s
-            longest_s = max(_STILL_S, _STILL * self._each_s)
-            self._each_s += (min(took_s, longest_s) - self._each_s) * _NEWEST
+            took_s = 0.0 if self._last_response_s is None else now_s - self._last_response_s
+            longest_s = max(_STILL_S, _STILL * self._mean_call_s)
+            self._mean_call_s += (min(took_s, longest_s) - self._mean_call_s) * _NEWEST
             # The next interval measures the service time only if a call is already waiting.
-            self._responded_s = now_s if self._waiting() else None
+            self._last_response_s = now_s if self._waiting() else None
 
     @property
     def wait_s(self) -> float:
         """The expected queueing delay of a call that arrives now."""
-        return self._waiting() * self._each_s
+        return self._waiting() * self._mean_call_s
 
     @property
-    def fullness(self) -> float:
+    def load_ratio(self) -> float:
         """The expected queueing delay as a fraction of the limit. Above 1, the queue is too long."""
         if not self._waiting():
             return 0.0
-        shortest_s = min(self._shortest_s, self._shortest_before_s)
+        shortest_s = min(self._min_wait_s, self._previous_min_wait_s)
         return self.wait_s / max(LEAST_S, shortest_s / 2)
 
     @property
     def is_too_long(self) -> bool:
         """Whether a call that arrives now would wait longer than client deadlines allow."""
-        return self.fullness > 1.0
+        return self.load_ratio > 1.0

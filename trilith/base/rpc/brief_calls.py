@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.clock import Clock
-    from trilith.base.rpc.call_threads import CallThreads, ScheduledCall
+    from trilith.base.rpc.call_threads import CallThreadPool, ScheduledCall
 
 # A call is brief if its request fits MOST_BYTES and the last PROVEN calls each took under BRIEF_S.
 MOST_BYTES = 64 << 10
@@ -23,7 +23,7 @@ PROVEN, BRIEF_S = 16, 0.01
 MOST_WAITING = 16
 
 
-class BriefStreak:
+class FastCallStreak:
     """The number of consecutive calls that each took under BRIEF_S. The calls compute one at a time."""
 
     def __init__(self, clock: Clock) -> None:
@@ -32,7 +32,7 @@ class BriefStreak:
         self._ended_s = float("-inf")
 
     @property
-    def is_proven(self) -> bool:
+    def is_reliably_brief(self) -> bool:
         return self._calls >= PROVEN
 
     def record(self, began_s: float) -> None:
@@ -41,48 +41,48 @@ class BriefStreak:
         self._calls = self._calls + 1 if self._ended_s - began_s < BRIEF_S else 0
 
 
-class BriefCalls:
+class FastCallDispatcher:
     """A dispatcher that runs each call either in the accepting thread or in a worker thread."""
 
     def __init__(
-        self, threads: CallThreads, clock: Clock, never_waits: Callable[[str], bool]
+        self, threads: CallThreadPool, clock: Clock, never_waits: Callable[[str], bool]
     ) -> None:
         """Create the dispatcher. `never_waits(method)` returns whether that method can run without blocking."""
         self._threads = threads
         self._clock = clock
         self._never_waits = never_waits
         self._waiting: deque[ScheduledCall] = deque()
-        self._streak = BriefStreak(clock)
+        self._streak = FastCallStreak(clock)
 
     def __len__(self) -> int:
         """Return the number of calls queued for the accepting thread. Other threads may call this."""
         return len(self._waiting)
 
-    def begin(self, job: ScheduledCall, method: str, size_bytes: int) -> None:
+    def schedule(self, job: ScheduledCall, method: str, size_bytes: int) -> None:
         """Schedule a call whose request has arrived."""
         if job.work is not None and size_bytes <= MOST_BYTES and self._never_waits(method):
-            job.work, job.is_brief = partial(self._timed, job.work), True
-            if self._streak.is_proven and len(self._waiting) < MOST_WAITING:
+            job.work, job.is_brief = partial(self._run_timed, job.work), True
+            if self._streak.is_reliably_brief and len(self._waiting) < MOST_WAITING:
                 self._waiting.append(job)
                 return
-        self._hand_over()
-        self._threads.begin(job)
+        self._offload_waiting_calls()
+        self._threads.schedule(job)
 
-    def respond_one(self) -> None:
+    def process_one(self) -> None:
         """Run the oldest queued call in this thread, or pass all queued calls to the worker threads."""
         # Under steady load, the threads would never become idle while they keep getting the calls.
-        if not (self._streak.is_proven and self._threads.are_brief):
-            self._hand_over()
+        if not (self._streak.is_reliably_brief and self._threads.all_calls_brief):
+            self._offload_waiting_calls()
             return
         job = self._waiting.popleft()
         job.run()
         self._threads.detach(job)
 
-    def _hand_over(self) -> None:
+    def _offload_waiting_calls(self) -> None:
         while self._waiting:
-            self._threads.begin(self._waiting.popleft())
+            self._threads.schedule(self._waiting.popleft())
 
-    def _timed(self, work: Callable[[], Any]) -> None:
+    def _run_timed(self, work: Callable[[], Any]) -> None:
         began_s = self._clock.monotonic_s()
         work()
         self._streak.record(began_s)

@@ -27,7 +27,7 @@ ASIDE = "runs_aside"
 _IDLE_S = 10.0
 
 
-def aside(handler: _Handler) -> _Handler:
+def use_dedicated_threads(handler: _Handler) -> _Handler:
     """Mark a slow handler, so that its calls get their own threads and do not delay other calls."""
     setattr(handler, ASIDE, True)
     return handler
@@ -59,7 +59,7 @@ class ScheduledCall:
                 return
         when_done(self)
 
-    def tell(self) -> None:
+    def notify_done(self) -> None:
         """Notify gRPC of completion. Call this once, without the lock, after is_counted becomes False."""
         if self._when_done is not None:
             self._when_done(self)
@@ -85,7 +85,7 @@ class _Worker:
         self.wake.acquire()
 
 
-class CallThreads:
+class CallThreadPool:
     """A thread-safe pool that runs calls in submission order.
 
     pressed: An event that is set while calls wait for a thread.
@@ -102,40 +102,40 @@ class CallThreads:
         self._name = name
         self._lock = threading.Lock()
         self._queue: deque[ScheduledCall] = deque()
-        self._idle: list[_Worker] = []
-        self._busy = self._busy_long = 0
-        self._detached = 0
+        self._idle_workers: list[_Worker] = []
+        self._busy_count = self._busy_long_count = 0
+        self._detached_count = 0
         self._current = threading.local()
         self.pressed = threading.Event()
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> ScheduledCall:
         """Run a call as soon as a thread is available."""
-        job = self.new_job(partial(fn, *args, **kwargs))
-        self.begin(job)
+        job = self.create_call(partial(fn, *args, **kwargs))
+        self.schedule(job)
         return job
 
-    def new_job(self, work: Callable[[], Any] | None = None) -> ScheduledCall:
-        """Create an unscheduled call, to be passed to begin() once its work is set."""
+    def create_call(self, work: Callable[[], Any] | None = None) -> ScheduledCall:
+        """Create an unscheduled call, to be passed to schedule() once its work is set."""
         return ScheduledCall(self._lock, work)
 
-    def begin(self, job: ScheduledCall) -> None:
+    def schedule(self, job: ScheduledCall) -> None:
         """Run a prepared call as soon as a thread is available."""
         with self._lock:
             self._queue.append(job)
-            self._begin_more()
+            self._start_queued_calls()
 
     @property
-    def waiting(self) -> int:
+    def waiting_count(self) -> int:
         """The number of calls waiting for a thread."""
         return len(self._queue)
 
     @property
-    def are_brief(self) -> bool:
+    def all_calls_brief(self) -> bool:
         """Whether no call is queued, and all active calls are brief."""
-        return not self._busy_long and not self._queue
+        return not self._busy_long_count and not self._queue
 
     @property
-    def current(self) -> ScheduledCall:
+    def current_call(self) -> ScheduledCall:
         """The call that runs in this thread."""
         job: ScheduledCall = self._current.job
         return job
@@ -148,96 +148,96 @@ class CallThreads:
             job.is_counted = False
             if job.is_busy:
                 job.is_busy = False
-                self._busy -= 1
-                self._busy_long -= not job.is_brief
-                self._detached += 1
-                self._begin_more()
-        job.tell()
+                self._busy_count -= 1
+                self._busy_long_count -= not job.is_brief
+                self._detached_count += 1
+                self._start_queued_calls()
+        job.notify_done()
 
     def shutdown(self) -> None:
         """Stop the idle threads. The other threads exit after the server ends their calls."""
         with self._lock:
-            idle, self._idle = self._idle, []
+            idle, self._idle_workers = self._idle_workers, []
         for worker in idle:
             worker.wake.release()
 
-    def _may_begin(self) -> bool:
-        is_room = self._busy + self._detached < self._most
-        return is_room and self._busy < self._threads + self._detached
+    def _can_start_call(self) -> bool:
+        is_room = self._busy_count + self._detached_count < self._most
+        return is_room and self._busy_count < self._threads + self._detached_count
 
-    def _begin_more(self) -> None:
+    def _start_queued_calls(self) -> None:
         """Start as many queued calls as the limits allow. The caller holds the lock."""
-        while self._queue and self._may_begin():
-            job = self._take_next()
-            if self._idle:
-                worker = self._idle.pop()
+        while self._queue and self._can_start_call():
+            job = self._dequeue_call()
+            if self._idle_workers:
+                worker = self._idle_workers.pop()
                 worker.job = job
                 worker.wake.release()
             else:
                 threading.Thread(
-                    target=self._run, args=(job,), name=self._name, daemon=True
+                    target=self._run_worker, args=(job,), name=self._name, daemon=True
                 ).start()
         if self._queue:
             self.pressed.set()
         else:
             self.pressed.clear()
 
-    def _take_next(self) -> ScheduledCall:
+    def _dequeue_call(self) -> ScheduledCall:
         """Dequeue the oldest call and count it as active. The caller holds the lock."""
         job = self._queue.popleft()
         job.is_busy = True
-        self._busy += 1
-        self._busy_long += not job.is_brief
+        self._busy_count += 1
+        self._busy_long_count += not job.is_brief
         return job
 
-    def _run(self, first: ScheduledCall) -> None:
+    def _run_worker(self, first: ScheduledCall) -> None:
         worker = _Worker()
         job: ScheduledCall | None = first
         while job is not None:
             self._current.job = job
             job.run()
-            job = self._next(job, worker)
+            job = self._wait_for_next_call(job, worker)
 
-    def _next(self, job: ScheduledCall, worker: _Worker) -> ScheduledCall | None:
+    def _wait_for_next_call(self, job: ScheduledCall, worker: _Worker) -> ScheduledCall | None:
         """Finish a call and wait for the next one. Return None if the thread should exit."""
         following = None
         with self._lock:
             is_counted, job.is_counted = job.is_counted, False
             if job.is_busy:
-                self._busy -= 1
-                self._busy_long -= not job.is_brief
+                self._busy_count -= 1
+                self._busy_long_count -= not job.is_brief
             else:
-                self._detached -= 1
-            if self._queue and self._may_begin():
-                following = self._take_next()
+                self._detached_count -= 1
+            if self._queue and self._can_start_call():
+                following = self._dequeue_call()
                 if not self._queue:
                     self.pressed.clear()
             else:
                 worker.job = None
-                self._idle.append(worker)
+                self._idle_workers.append(worker)
         if is_counted:
-            job.tell()
+            job.notify_done()
         if following is not None:
             return following
         if not worker.wake.acquire(timeout=_IDLE_S):
             with self._lock:
-                if worker in self._idle:
-                    self._idle.remove(worker)
+                if worker in self._idle_workers:
+                    self._idle_workers.remove(worker)
                     return None
             worker.wake.acquire()  # a call was assigned just as the wait timed out
         return worker.job
 
 
-class PublicPool(ThreadPoolExecutor):
-    """An adapter from CallThreads to the standard executor interface that gRPC's public API expects."""
+class ExecutorAdapter(ThreadPoolExecutor):
+    """An adapter from CallThreadPool to the standard executor interface that gRPC's public API expects."""
 
-    def __init__(self, threads: CallThreads) -> None:
+    def __init__(self, threads: CallThreadPool) -> None:
         super().__init__(1)
-        self._runs_in = threads
+        self._call_threads = threads
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Schedule a call. The future's result is always None."""
         future = Future[Any]()
-        job = self._runs_in.submit(fn, *args, **kwargs)
+        job = self._call_threads.submit(fn, *args, **kwargs)
         job.add_done_callback(lambda _: future.set_result(None))
         return future

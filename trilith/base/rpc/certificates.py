@@ -20,7 +20,7 @@ _VALID = timedelta(days=3650)
 _SKEW = timedelta(days=1)
 
 
-def make_shared(now_us: int) -> Tls:
+def make_job_certificate(now_us: int) -> Tls:
     """Generate a self-signed certificate that all of a job's processes present and exclusively trust."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
@@ -50,7 +50,7 @@ def make_shared(now_us: int) -> Tls:
     return Tls(pem, private, pem, _NAME)
 
 
-def to_own_server(tls: Tls | None) -> Tls | None:
+def internal_client_tls(tls: Tls | None) -> Tls | None:
     """Return the client TLS settings with which a job's processes call the job's own server.
 
     The client trusts only the server's certificate, and presents that same certificate for mutual TLS.
@@ -60,11 +60,14 @@ def to_own_server(tls: Tls | None) -> Tls | None:
         return None
     asks = tls.ca is not None
     return Tls(
-        tls.cert if asks else None, tls.key if asks else None, tls.cert, _name_in(_leaf(tls.cert))
+        tls.cert if asks else None,
+        tls.key if asks else None,
+        tls.cert,
+        _alt_name(_load_leaf(tls.cert)),
     )
 
 
-def _leaf(cert: bytes | Path) -> Certificate:
+def _load_leaf(cert: bytes | Path) -> Certificate:
     from cryptography import x509
 
     try:
@@ -77,7 +80,7 @@ def _leaf(cert: bytes | Path) -> Certificate:
         raise SpecError(f"{where} is not a PEM certificate") from error
 
 
-def _name_in(cert: Certificate) -> str:
+def _alt_name(cert: Certificate) -> str:
     """Return a name that the certificate is valid for. Raises SpecError if it has no subjectAltName."""
     from cryptography import x509
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import grpc
 
-from trilith.base.rpc.call_threads import CallThreads, ScheduledCall
+from trilith.base.rpc.call_threads import CallThreadPool, ScheduledCall
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,14 +34,14 @@ _POLL_S, _MOST_EVENTS = 1.0, 64
 _SERVICE = "trilith.Trial"
 
 
-def _imported(name: str) -> Any:
+def _try_import(name: str) -> Any:
     try:
         return import_module(name)
     except ImportError:
         return None  # the self-test reports this
 
 
-_server, _cygrpc = _imported("grpc._server"), _imported("grpc._cython.cygrpc")
+_server, _cygrpc = _try_import("grpc._server"), _try_import("grpc._cython.cygrpc")
 
 
 class NewCall:
@@ -58,7 +58,7 @@ class NewCall:
         _, self._event, self._state, self.behavior, *_ = args
 
     @property
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         """The seconds until the call's deadline, or inf if it has none."""
         left_s: float = self._event.call_details.deadline - time.time()
         return left_s
@@ -70,7 +70,7 @@ class NewCall:
         return peer
 
     @property
-    def place(self) -> object:
+    def raw_call(self) -> object:
         """gRPC's internal call object. Holding a reference to it keeps one HTTP/2 stream slot in use."""
         return self._event.call
 
@@ -93,7 +93,7 @@ class NewCall:
         """
         state, token = self._state, _server._RECEIVE_MESSAGE_TOKEN  # noqa: SLF001
 
-        def taken(done: Any) -> tuple[Any, Any]:
+        def on_message(done: Any) -> tuple[Any, Any]:
             finished, callbacks = None, ()
             try:
                 body = done.batch_operations[0].message()
@@ -105,7 +105,7 @@ class NewCall:
                 failed(error)
             return finished, callbacks
 
-        self._event.call.start_server_batch((_cygrpc.ReceiveMessageOperation(0),), taken)
+        self._event.call.start_server_batch((_cygrpc.ReceiveMessageOperation(0),), on_message)
         state.due.add(token)
 
     def with_request(self, request: object) -> Callable[[], Any]:
@@ -121,12 +121,12 @@ class IdleWork(Protocol):
         """Return the number of queued items."""
         ...
 
-    def respond_one(self) -> None:
+    def process_one(self) -> None:
         """Process one queued work item. Implementations must not raise."""
         ...
 
 
-def start(server: grpc.Server, between: IdleWork) -> None:
+def start_with_idle_work(server: grpc.Server, between: IdleWork) -> None:
     """Start a server like server.start(), with an event loop that runs `between` while it is idle."""
     state = cast("Any", server)._state  # noqa: SLF001
     with state.lock:
@@ -138,10 +138,10 @@ def start(server: grpc.Server, between: IdleWork) -> None:
     # Look these up here, so that the self-test notices if they are missing.
     steps = _server._process_event_and_continue, _server._begin_shutdown_once  # noqa: SLF001
     arguments = state, between, _cygrpc.CompletionType.queue_timeout, *steps
-    threading.Thread(target=_serve, args=arguments, name="calls", daemon=True).start()
+    threading.Thread(target=_run_event_loop, args=arguments, name="calls", daemon=True).start()
 
 
-def _serve(
+def _run_event_loop(
     state: Any,
     between: IdleWork,
     no_event: int,
@@ -161,14 +161,14 @@ def _serve(
         del event  # it references its call, which would delay shutdown
         events = events + 1 if between else 0
         if between and (is_idle or events > _MOST_EVENTS):
-            between.respond_one()
+            between.process_one()
             events = 0
 
 
 @cache
 def private_api_works() -> bool:
     """Return whether this module works with the installed grpcio. A quick self-test runs once."""
-    why = _fault()
+    why = _run_self_test()
     if why is None:
         return True
     logger.warning(
@@ -181,20 +181,20 @@ def private_api_works() -> bool:
     return False
 
 
-def _fault() -> str | None:
+def _run_self_test() -> str | None:
     """Run test calls against a loopback server, and describe the failure, or return None."""
     if _server is None or _cygrpc is None:
         return "its private modules have moved"
-    threads = CallThreads(1, 1, "trial")
-    pool: Any = _Trial(threads)
+    threads = CallThreadPool(1, 1, "trial")
+    pool: Any = _SelfTest(threads)
     try:
         server = grpc.server(pool, options=[("grpc.so_reuseport", 0)])
         handlers = {"Echo": _ECHO, "Refuse": _REJECT}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE, handlers),))
         port = server.add_insecure_port("127.0.0.1:0")
-        start(server, pool)
+        start_with_idle_work(server, pool)
         try:
-            pool.ask(f"127.0.0.1:{port}")
+            pool.make_test_calls(f"127.0.0.1:{port}")
         except Exception:
             # Stop in another thread, because stop() needs a lock that gRPC's thread may never release.
             threading.Thread(target=server.stop, args=(0,), daemon=True).start()
@@ -220,39 +220,39 @@ _ENDS = {
 }
 
 
-class _Trial:
+class _SelfTest:
     """The self-test's thread pool and client. Each call's future or error is put into a queue."""
 
-    def __init__(self, threads: CallThreads) -> None:
+    def __init__(self, threads: CallThreadPool) -> None:
         self._threads = threads
-        self._found = SimpleQueue[object]()
+        self._results = SimpleQueue[object]()
         self._arrived: list[ScheduledCall] = []
 
     def __len__(self) -> int:
         return len(self._arrived)
 
-    def respond_one(self) -> None:
-        self._threads.begin(self._arrived.pop())
+    def process_one(self) -> None:
+        self._threads.schedule(self._arrived.pop())
 
     def submit(self, run: Callable[..., Any], /, *args: Any) -> object:
         """Schedule a test call to run once its request has arrived, as a real server does."""
-        job = self._threads.new_job()
+        job = self._threads.create_call()
 
-        def arrived(body: bytes, *, is_cancelled: bool) -> None:
+        def on_request_received(body: bytes, *, is_cancelled: bool) -> None:
             job.work = None if is_cancelled else call.with_request(body)
             self._arrived.append(job)
 
         try:
             call = NewCall(run, args)
-            if call.behavior is _REJECT.stream_unary and call.left_s > 0 and call.peer:
+            if call.behavior is _REJECT.stream_unary and call.remaining_s > 0 and call.peer:
                 call.reject(_ENDS["Refuse"][1])
                 return None
-            call.receive(arrived, self._found.put)
+            call.receive(on_request_received, self._results.put)
         except Exception as error:  # noqa: BLE001  # it would end gRPC's thread
-            self._found.put(error)
+            self._results.put(error)
         return job
 
-    def ask(self, target: str) -> None:
+    def make_test_calls(self, target: str) -> None:
         """Make the test calls. Raises Empty on a timeout, ValueError on a wrong result, or the call's error."""
         options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
         with grpc.insecure_channel(target, options) as channel:
@@ -260,8 +260,8 @@ class _Trial:
             for method in ("Echo", "Refuse", "Echo"):
                 call: Any = channel.unary_unary(f"/{_SERVICE}/{method}")
                 future = call.future(_ENDS["Echo"][1])
-                future.add_done_callback(self._found.put)
-                found = self._found.get(timeout=_TIMEOUT_S)
+                future.add_done_callback(self._results.put)
+                found = self._results.get(timeout=_TIMEOUT_S)
                 if isinstance(found, Exception) and found is not future:
                     raise found
                 is_responded = future.code() is grpc.StatusCode.OK

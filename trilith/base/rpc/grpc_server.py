@@ -14,20 +14,20 @@ from grpc_reflection.v1alpha import reflection
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import join_host_port
-from trilith.base.rpc.call_threads import CallThreads
+from trilith.base.rpc.call_threads import CallThreadPool
 from trilith.base.rpc.grpc_tls import server_credentials
 from trilith.base.rpc.health import Health
-from trilith.base.rpc.intake import Intake
+from trilith.base.rpc.intake import AdmissionInterceptor
 from trilith.base.rpc.listening import (
     BAD_CERTIFICATE,
     PortUnavailableError,
+    explain_bind_failure,
     max_connections,
-    take_over,
-    why_unavailable,
+    stop_startup_server,
 )
 from trilith.base.rpc.slow_clients import MOMENT_S
-from trilith.base.rpc.tokens import Tokens
-from trilith.base.rpc.tracing import server_tracing
+from trilith.base.rpc.tokens import TokenChecker
+from trilith.base.rpc.tracing import tracing_interceptors
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -98,9 +98,9 @@ class GrpcServer:
         name = service.rpartition(".")[2].lower()
         most = settings.threads + _MORE_THREADS
         max_streams = settings.max_calls + _MORE_STREAMS
-        self.tokens = Tokens(settings.tokens, clock) if settings.tokens else None
-        self._threads = CallThreads(settings.threads, most, name)
-        self._intake = Intake(
+        self.tokens = TokenChecker(settings.tokens, clock) if settings.tokens else None
+        self._threads = CallThreadPool(settings.threads, most, name)
+        self._intake = AdmissionInterceptor(
             service,
             clock,
             self._threads,
@@ -128,7 +128,7 @@ class GrpcServer:
                 ("grpc.server_handshake_timeout_ms", _HANDSHAKE_MS),
                 ("grpc.keepalive_time_ms", _KEEPALIVE_MS),
             ],
-            interceptors=[*server_tracing(), self._intake],
+            interceptors=[*tracing_interceptors(), self._intake],
             maximum_concurrent_rpcs=settings.max_calls,
         )
         register(self._server)
@@ -154,7 +154,7 @@ class GrpcServer:
         """Start listening. Raises PortUnavailableError if the port or the certificate is unusable."""
         settings = self._settings
         address = join_host_port(settings.host, settings.port)
-        take_over(settings.host, settings.port)
+        stop_startup_server(settings.host, settings.port)
         try:
             if settings.tls is None:
                 self._port = self._server.add_insecure_port(address)
@@ -165,17 +165,17 @@ class GrpcServer:
             raise PortUnavailableError(f"{address} cannot be listened on: {error}") from error
         except (RuntimeError, ValueError) as error:
             otherwise = error if settings.tls is None else BAD_CERTIFICATE
-            why = why_unavailable(settings.host, settings.port, otherwise)
+            why = explain_bind_failure(settings.host, settings.port, otherwise)
             raise PortUnavailableError(why) from error
         self._intake.start(self._server)
-        threading.Thread(target=self._look_after, name="unfinished", daemon=True).start()
+        threading.Thread(target=self._monitor_clients, name="unfinished", daemon=True).start()
 
     def stop(self, grace_s: float) -> bool:
         """Reject new calls and finish in-flight calls. Return whether all finished within grace_s.
 
         Health checks report NOT_SERVING immediately. Safe to call twice or before start().
         """
-        self.health.end()
+        self.health.close()
         self._stopping.set()
         stopped = self._server.stop(grace_s)
         finished = stopped.wait(grace_s)
@@ -189,9 +189,9 @@ class GrpcServer:
         """Wait until the server has stopped. Return False on timeout."""
         return not self._server.wait_for_termination(timeout_s)
 
-    def _look_after(self) -> None:
+    def _monitor_clients(self) -> None:
         """Check periodically for stalled clients, so that their calls do not block other calls."""
         while not self._stopping.is_set():
             self._threads.pressed.wait(_POLL_S)
             if not self._stopping.wait(MOMENT_S):
-                self._intake.look()
+                self._intake.check_timeouts()

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from trilith.base.errors import SpecError
-from trilith.base.rpc.tracing import traced
+from trilith.base.rpc.tracing import add_channel_tracing
 from trilith.base.watched_files import WatchedFiles
 
 if TYPE_CHECKING:
@@ -30,19 +30,21 @@ def server_credentials(tls: Tls) -> grpc.ServerCredentials:
     files = WatchedFiles([pem for pem in given if isinstance(pem, Path)])
     reading = threading.Lock()
 
-    def read() -> Any:
+    def load_certificate() -> Any:
         contents = iter(files.read())
         pem = [next(contents) if isinstance(pem, Path) else pem for pem in given]
         authorities = pem[2] if len(pem) > 2 else None
         return grpc.ssl_server_certificate_configuration([(pem[1], pem[0])], authorities)
 
-    def read_again() -> Any:
+    def reload_if_changed() -> Any:
         """Return the reloaded certificate if its files have changed, or None to keep the current one."""
         with reading:
-            return read() if files.have_changed() else None
+            return load_certificate() if files.have_changed() else None
 
     return grpc.dynamic_ssl_server_credentials(
-        _readable(read), read_again, require_client_authentication=tls.ca is not None
+        _read_or_raise(load_certificate),
+        reload_if_changed,
+        require_client_authentication=tls.ca is not None,
     )
 
 
@@ -54,18 +56,18 @@ def open_channel(
     Raises SpecError if a TLS file cannot be read.
     """
     if tls is None:
-        return traced(grpc.insecure_channel(target, options))
+        return add_channel_tracing(grpc.insecure_channel(target, options))
     ca, key, cert = (
-        _readable(pem.read_bytes) if isinstance(pem, Path) else pem
+        _read_or_raise(pem.read_bytes) if isinstance(pem, Path) else pem
         for pem in (tls.ca, tls.key, tls.cert)
     )
     if tls.server_name is not None:
         options = (*options, ("grpc.ssl_target_name_override", tls.server_name))
     credentials = grpc.ssl_channel_credentials(ca, key, cert)
-    return traced(grpc.secure_channel(target, credentials, options))
+    return add_channel_tracing(grpc.secure_channel(target, credentials, options))
 
 
-def _readable(read: Any) -> Any:
+def _read_or_raise(read: Any) -> Any:
     try:
         return read()
     except OSError as error:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from trilith.base.rpc.metadata import shortened
+from trilith.base.rpc.metadata import truncate_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -25,26 +25,26 @@ _NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 _UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 
 
-class _Watch:
-    """One client's stream of health status updates. Updates are sent one at a time until end() is called."""
+class _HealthWatch:
+    """One client's stream of health status updates. Updates are sent one at a time until close() is called."""
 
     def __init__(self, service: str, send: Send) -> None:
         self.service = service
         self._send = send
-        self._sending = threading.Lock()
-        self._reported: int | None = None
+        self._send_lock = threading.Lock()
+        self._last_status: int | None = None
         self._has_ended = False
 
-    def tell(self, status_of: Callable[[str], int]) -> None:
+    def send_if_changed(self, status_of: Callable[[str], int]) -> None:
         """Wait for earlier sends, then send the current status if it has changed."""
-        with self._sending:
+        with self._send_lock:
             status = status_of(self.service)
-            if not self._has_ended and status != self._reported:
-                self._reported = status
+            if not self._has_ended and status != self._last_status:
+                self._last_status = status
                 self._send(health_pb2.HealthCheckResponse(status=status))
 
-    def end(self) -> None:
-        with self._sending:
+    def close(self) -> None:
+        with self._send_lock:
             if not self._has_ended:
                 self._has_ended = True
                 self._send(None)
@@ -58,8 +58,8 @@ class Health(health_pb2_grpc.HealthServicer):
 
     def __init__(self, services: Iterable[str]) -> None:
         self._services = frozenset(services)
-        self._changing = threading.Lock()
-        self._watches: set[_Watch] = set()
+        self._lock = threading.Lock()
+        self._watches: set[_HealthWatch] = set()
         self._is_serving = False
         self._has_ended = False
 
@@ -71,7 +71,7 @@ class Health(health_pb2_grpc.HealthServicer):
         if status == _UNKNOWN:
             context.abort(
                 grpc.StatusCode.NOT_FOUND,
-                shortened(f"unknown service {request.service!r}"),
+                truncate_error(f"unknown service {request.service!r}"),
             )
         return health_pb2.HealthCheckResponse(status=status)
 
@@ -81,46 +81,46 @@ class Health(health_pb2_grpc.HealthServicer):
         context: grpc.ServicerContext,
         send_response_callback: Send,
     ) -> None:
-        """Stream a service's status and its changes, until the client disconnects or end() is called."""
-        watch = _Watch(request.service, send_response_callback)
-        with self._changing:
+        """Stream a service's status and its changes, until the client disconnects or close() is called."""
+        watch = _HealthWatch(request.service, send_response_callback)
+        with self._lock:
             self._watches.add(watch)
             has_ended = self._has_ended
-        if not context.add_callback(lambda: self._forget(watch)):
-            self._forget(watch)  # the client has already disconnected
+        if not context.add_callback(lambda: self._remove_watch(watch)):
+            self._remove_watch(watch)  # the client has already disconnected
             return
-        watch.tell(self._status_of)
+        watch.send_if_changed(self._status_of)
         if has_ended:
-            watch.end()
+            watch.close()
 
     # This makes gRPC pass send_response_callback, and keep the call open after Watch returns.
     Watch.experimental_non_blocking = True  # type: ignore[attr-defined]
 
-    def announce(self, *, serving: bool) -> None:
-        """Set the status of all services and notify the watchers. Has no effect after end()."""
-        with self._changing:
+    def set_serving(self, *, serving: bool) -> None:
+        """Set the status of all services and notify the watchers. Has no effect after close()."""
+        with self._lock:
             if self._has_ended:
                 return
             self._is_serving = serving
             watches = tuple(self._watches)
         for watch in watches:
-            watch.tell(self._status_of)
+            watch.send_if_changed(self._status_of)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Report NOT_SERVING permanently, and close all Watch streams so that they do not delay shutdown."""
-        with self._changing:
+        with self._lock:
             self._has_ended = True
             self._is_serving = False
             watches = tuple(self._watches)
         for watch in watches:
-            watch.tell(self._status_of)
-            watch.end()
+            watch.send_if_changed(self._status_of)
+            watch.close()
 
     def _status_of(self, service: str) -> int:
         if service not in self._services:
             return _UNKNOWN
         return _SERVING if self._is_serving else _NOT_SERVING
 
-    def _forget(self, watch: _Watch) -> None:
-        with self._changing:
+    def _remove_watch(self, watch: _HealthWatch) -> None:
+        with self._lock:
             self._watches.discard(watch)

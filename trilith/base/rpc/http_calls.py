@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from trilith.base.rpc.intake import Rejected
-    from trilith.base.rpc.tokens import Tokens
+    from trilith.base.rpc.tokens import TokenChecker
 
 _Request = TypeVar("_Request")
 
@@ -128,21 +128,21 @@ class HttpService:
     threads: int
     max_calls: int
     max_message_bytes: int
-    tokens: Tokens | None = None
+    tokens: TokenChecker | None = None
     rejected: Rejected | None = None
     close: Callable[[], None] = lambda: None
     idle_s: float = IDLE_S
     origins: Sequence[str] = ()
 
 
-def decoded_json(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Request:
+def decode_json_body(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Request:
     """Decode a JSON request body (see base.rpc.json_bodies.decode). Raises HttpError."""
-    with decoding(body):
-        return json_bodies.decode(decoder, body)
+    with translate_decode_errors(body):
+        return json_bodies.decode_request(decoder, body)
 
 
 @contextmanager
-def decoding(body: bytes) -> Iterator[None]:
+def translate_decode_errors(body: bytes) -> Iterator[None]:
     """Raise HttpError if the body is empty, or if the `with` block fails to decode it."""
     if not body:
         raise HttpError("INVALID_ARGUMENT", "the request body is empty; send a JSON object")

@@ -37,7 +37,7 @@ _AT_ONCE = 64
 _FIRST_REQUEST_S = 0.25
 
 
-class Certificates:
+class ReloadingTlsContext:
     """The TLS context of an HTTP server, reloaded at the next connection after its files change."""
 
     def __init__(self, tls: Tls) -> None:
@@ -45,32 +45,32 @@ class Certificates:
             raise SpecError("TLS needs a certificate file and a key file; set both")
         self._cert, self._key, self._ca = tls.cert, tls.key, tls.ca
         self._files = WatchedFiles(
-            [file for file in (*self._pair, tls.ca) if isinstance(file, Path)]
+            [file for file in (*self._cert_and_key, tls.ca) if isinstance(file, Path)]
         )
-        self._reading = threading.Lock()
+        self._reload_lock = threading.Lock()
         try:
-            self._context = self._read()
+            self._context = self._load_context()
         except (OSError, ValueError) as error:
             raise SpecError(f"the certificate {tls.cert} cannot be used: {error}") from error
 
     @property
-    def _pair(self) -> tuple[Path, Path]:
+    def _cert_and_key(self) -> tuple[Path, Path]:
         return self._cert, self._key
 
-    def current(self) -> ssl.SSLContext:
+    def current_context(self) -> ssl.SSLContext:
         """Return the TLS context for a new connection, reloading the certificate if its files changed."""
         with (
-            self._reading,
+            self._reload_lock,
             suppress(OSError, ValueError),
         ):  # keep the old context if a file is half written
             if self._files.have_changed():
-                self._context = self._read()
+                self._context = self._load_context()
         return self._context
 
-    def _read(self) -> ssl.SSLContext:
+    def _load_context(self) -> ssl.SSLContext:
         self._files.read()
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(*self._pair)
+        context.load_cert_chain(*self._cert_and_key)
         if isinstance(self._ca, Path):
             context.load_verify_locations(self._ca)
             context.verify_mode = ssl.CERT_REQUIRED
@@ -98,18 +98,18 @@ class Connection(asyncio.Protocol):
         self._socket = sock
         self._transport: asyncio.Transport | None = None
 
-    def awaits_request(self) -> None:
+    def mark_request_started(self) -> None:
         """Record that a request has begun. It must arrive completely within BODY_S."""
         if self.state is not _State.ARRIVING:
             self.state, self.due_s = _State.ARRIVING, self._owner.clock.monotonic_s() + BODY_S
 
-    def arrived(self) -> None:
+    def mark_request_received(self) -> None:
         """Record that the request has fully arrived."""
         self.state, self.due_s = _State.SERVING, math.inf
 
-    def responded(self) -> None:
+    def record_response(self) -> None:
         self.state, self.due_s = _State.IDLE, self._owner.clock.monotonic_s() + self._owner.idle_s
-        self._owner.renew(self)
+        self._owner.mark_recently_used(self)
 
     def close(self) -> None:
         """Close the connection after buffered data has been sent."""
@@ -120,7 +120,7 @@ class Connection(asyncio.Protocol):
 
     def abort(self) -> None:
         """Close the connection immediately."""
-        self._owner.forget(self)
+        self._owner.remove(self)
         if self._transport is not None:
             self._transport.abort()
             return
@@ -137,7 +137,7 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self.state is not _State.SERVING:
-            self.awaits_request()
+            self.mark_request_started()
         try:
             self.inner.data_received(data)
         except ValueError:  # aiohttp before 3.14.4 does not handle an invalid URL
@@ -155,7 +155,7 @@ class Connection(asyncio.Protocol):
         self.inner.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._owner.forget(self)
+        self._owner.remove(self)
         self.inner.connection_lost(exc)
 
 
@@ -169,7 +169,7 @@ class HttpConnections:
         self,
         listeners: list[socket.socket],
         protocol: Callable[[], asyncio.Protocol],
-        certificates: Certificates | None,
+        certificates: ReloadingTlsContext | None,
         clock: Clock,
         idle_s: float,
         limit: int,
@@ -181,36 +181,36 @@ class HttpConnections:
         self._protocol = protocol
         self._certificates = certificates
         self._loop = asyncio.get_running_loop()
-        self._most = limit
-        self._open: dict[asyncio.BaseProtocol, Connection] = {}
-        self._opening: set[asyncio.Task[None]] = set()
-        self._look()
+        self._max_connections = limit
+        self._connections: dict[asyncio.BaseProtocol, Connection] = {}
+        self._opening_tasks: set[asyncio.Task[None]] = set()
+        self._abort_expired()
         for listener in listeners:
             listener.setblocking(False)
-            self._listen(listener)
+            self._start_accepting(listener)
 
-    def of(self, protocol: asyncio.BaseProtocol) -> Connection | None:
+    def connection_for(self, protocol: asyncio.BaseProtocol) -> Connection | None:
         """Return a protocol's connection, or None if it has closed."""
-        return self._open.get(protocol)
+        return self._connections.get(protocol)
 
-    def renew(self, connection: Connection) -> None:
-        if self._open.pop(connection.inner, None) is not None:
-            self._open[connection.inner] = connection
+    def mark_recently_used(self, connection: Connection) -> None:
+        if self._connections.pop(connection.inner, None) is not None:
+            self._connections[connection.inner] = connection
 
-    def forget(self, connection: Connection) -> None:
-        self._open.pop(connection.inner, None)
+    def remove(self, connection: Connection) -> None:
+        self._connections.pop(connection.inner, None)
 
     async def close(self, grace_s: float) -> bool:
         """Stop accepting, and close each connection once idle. Return whether all finished within grace_s."""
         listeners, self._listeners = self._listeners, []
         for listener in listeners:
             self._loop.remove_reader(listener)
-            self._accept(listener, self._most)  # closing would reset pending connections
+            self._accept(listener, self._max_connections)  # closing would reset pending connections
             listener.close()
         until_s = self._loop.time() + grace_s
         while self._close_idle() and self._loop.time() < until_s:
             await asyncio.sleep(_POLL_CLOSELY_S)
-        left = list(self._open.values())
+        left = list(self._connections.values())
         finished = all(connection.state is not _State.SERVING for connection in left)
         for connection in left:
             connection.abort()
@@ -220,7 +220,7 @@ class HttpConnections:
     def _close_idle(self) -> bool:
         """Close idle connections, and return whether any remaining connection is worth waiting for."""
         new_since_s, is_any_left = self.clock.monotonic_s() - _FIRST_REQUEST_S, False
-        for connection in list(self._open.values()):
+        for connection in list(self._connections.values()):
             if connection.state is _State.IDLE or (
                 connection.state is _State.NEW and connection.opened_s < new_since_s
             ):
@@ -230,7 +230,7 @@ class HttpConnections:
                 is_any_left = True
         return is_any_left
 
-    def _listen(self, listener: socket.socket) -> None:
+    def _start_accepting(self, listener: socket.socket) -> None:
         if listener in self._listeners:
             self._loop.add_reader(listener, self._accept, listener, _AT_ONCE)
 
@@ -243,21 +243,24 @@ class HttpConnections:
             except OSError as error:
                 logger.debug("failed to accept a connection: %s", error)
                 self._loop.remove_reader(listener)
-                self._loop.call_later(_PAUSE_S, self._listen, listener)
+                self._loop.call_later(_PAUSE_S, self._start_accepting, listener)
                 return
-            if len(self._open) >= self._most and not self._make_room():
+            if (
+                len(self._connections) >= self._max_connections
+                and not self._evict_waiting_connection()
+            ):
                 sock.close()
                 continue
             connection = Connection(self, sock, self._protocol())
-            self._open[connection.inner] = connection
-            task = self._loop.create_task(self._begin(connection, sock))
-            self._opening.add(task)
-            task.add_done_callback(self._opening.discard)
+            self._connections[connection.inner] = connection
+            task = self._loop.create_task(self._start_connection(connection, sock))
+            self._opening_tasks.add(task)
+            task.add_done_callback(self._opening_tasks.discard)
 
-    def _make_room(self) -> bool:
+    def _evict_waiting_connection(self) -> bool:
         waiting = (
             connection
-            for connection in self._open.values()
+            for connection in self._connections.values()
             if connection.state is not _State.SERVING
         )
         oldest = next(waiting, None)
@@ -265,19 +268,19 @@ class HttpConnections:
             oldest.abort()
         return oldest is not None
 
-    async def _begin(self, connection: Connection, sock: socket.socket) -> None:
-        context = None if self._certificates is None else self._certificates.current()
+    async def _start_connection(self, connection: Connection, sock: socket.socket) -> None:
+        context = None if self._certificates is None else self._certificates.current_context()
         try:
             await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=context)
         except OSError as error:
             logger.debug("TLS handshake with a client failed: %s", error)
-            self.forget(connection)
+            self.remove(connection)
             sock.close()
 
-    def _look(self) -> None:
+    def _abort_expired(self) -> None:
         now_s = self.clock.monotonic_s()
         for connection in [
-            connection for connection in self._open.values() if connection.due_s <= now_s
+            connection for connection in self._connections.values() if connection.due_s <= now_s
         ]:
             connection.abort()
-        self._loop.call_later(_POLL_S, self._look)
+        self._loop.call_later(_POLL_S, self._abort_expired)

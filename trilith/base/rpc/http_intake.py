@@ -20,9 +20,9 @@ import grpc
 
 from trilith.base.rpc import web
 from trilith.base.rpc.addresses import host_of, is_loopback
-from trilith.base.rpc.backlog import Backlog
-from trilith.base.rpc.brief_calls import MOST_BYTES, MOST_WAITING, BriefStreak
-from trilith.base.rpc.http_calls import HttpError, decoding
+from trilith.base.rpc.backlog import BacklogEstimator
+from trilith.base.rpc.brief_calls import MOST_BYTES, MOST_WAITING, FastCallStreak
+from trilith.base.rpc.http_calls import HttpError, translate_decode_errors
 from trilith.base.rpc.json_bodies import as_utf8
 from trilith.base.rpc.metadata import bearer_token
 
@@ -70,7 +70,7 @@ class _Call:
         return None if self.deadline_s is None else self.deadline_s - self.clock.monotonic_s()
 
 
-class HttpIntake:
+class HttpAdmissionControl:
     """Admission control for one HTTP service. It runs in the event loop, and runs endpoints in threads."""
 
     def __init__(self, service: HttpService, clock: Clock) -> None:
@@ -79,9 +79,9 @@ class HttpIntake:
         self._queue: SimpleQueue[tuple[Endpoint, _Call, asyncio.Future[object]] | None] = (
             SimpleQueue()
         )
-        self._backlog = Backlog(clock, self._queue.qsize)
+        self._backlog = BacklogEstimator(clock, self._queue.qsize)
         self._threads = self._calls = self._long_calls = self._bytes = 0
-        self._streak = BriefStreak(clock)
+        self._streak = FastCallStreak(clock)
 
     async def respond(
         self,
@@ -99,7 +99,7 @@ class HttpIntake:
         token = bearer_token((("authorization", said),))
         self._check_token(endpoint, token)  # 1
         self.check_origin(endpoint, headers)
-        deadline_s = self._deadline_s(endpoint, headers.get(TIMEOUT_HEADER))
+        deadline_s = self._parse_deadline_s(endpoint, headers.get(TIMEOUT_HEADER))
         call = _Call(
             parameters,
             token,
@@ -110,9 +110,9 @@ class HttpIntake:
         )
         try:
             if request.body_exists:
-                await self._read(endpoint, request, call)  # 2
+                await self._read_body(endpoint, request, call)  # 2
             arrived()
-            return await self._in_turn(endpoint, call)  # 3
+            return await self._admit_and_run(endpoint, call)  # 3
         finally:
             self._bytes -= call.size
 
@@ -146,12 +146,12 @@ class HttpIntake:
 
     def _check_token(self, endpoint: Endpoint, token: bytes) -> None:
         tokens = self._service.tokens
-        rejection = None if tokens is None else tokens.rejection(token)
+        rejection = None if tokens is None else tokens.rejection_reason(token)
         if rejection is not None:
             code = "UNAUTHENTICATED" if rejection.retry_after_s is None else "RESOURCE_EXHAUSTED"
             self._reject(endpoint, HttpError(code, rejection.why, rejection.retry_after_s))
 
-    def _deadline_s(self, endpoint: Endpoint, said: str | None) -> float | None:
+    def _parse_deadline_s(self, endpoint: Endpoint, said: str | None) -> float | None:
         if said is None:
             return None
         if not (said.isdecimal() and len(said) < 10 and int(said) <= _LONGEST_TIMEOUT_MS):
@@ -162,7 +162,7 @@ class HttpIntake:
             self._reject(endpoint, HttpError("INVALID_ARGUMENT", why))
         return self._clock.monotonic_s() + int(said) / 1_000
 
-    async def _read(self, endpoint: Endpoint, request: BaseRequest, call: _Call) -> None:
+    async def _read_body(self, endpoint: Endpoint, request: BaseRequest, call: _Call) -> None:
         if request.headers.get("Content-Encoding", "identity").lower() != "identity":
             why, status = (
                 "compressed request bodies are not supported; send the body uncompressed",
@@ -204,9 +204,9 @@ class HttpIntake:
             why = f"the request is larger than max ({size} vs. {most} bytes); split it"
             self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, status=HTTPStatus(413)))
 
-    async def _in_turn(self, endpoint: Endpoint, call: _Call) -> object:
+    async def _admit_and_run(self, endpoint: Endpoint, call: _Call) -> object:
         left_s = call.time_remaining()
-        self._backlog.requested(math.inf if left_s is None else left_s)
+        self._backlog.record_deadline(math.inf if left_s is None else left_s)
         if self._calls >= self._service.max_calls or self._backlog.is_too_long:
             why = "this server is overloaded; try again in a moment, or try another server"
             self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
@@ -216,22 +216,22 @@ class HttpIntake:
             if call.may_be_brief and self._can_respond_in_loop:
                 await asyncio.sleep(0)  # so that requests that arrived together count as waiting
                 if self._can_respond_in_loop:
-                    return self._run(endpoint, call)
-            return await self._in_thread(endpoint, call)
+                    return self._compute_response(endpoint, call)
+            return await self._run_in_thread(endpoint, call)
         finally:
             self._calls -= 1
 
     @property
     def _can_respond_in_loop(self) -> bool:
         is_idle = not self._long_calls and self._calls <= MOST_WAITING
-        return is_idle and self._streak.is_proven
+        return is_idle and self._streak.is_reliably_brief
 
-    async def _in_thread(self, endpoint: Endpoint, call: _Call) -> object:
+    async def _run_in_thread(self, endpoint: Endpoint, call: _Call) -> object:
         self._long_calls += not call.may_be_brief
         try:
             if self._threads < min(self._calls, self._service.threads):
                 name = f"http-{self._service.name}"
-                threading.Thread(target=self._work, name=name, daemon=True).start()
+                threading.Thread(target=self._run_worker, name=name, daemon=True).start()
                 self._threads += 1
             response = asyncio.get_running_loop().create_future()
             self._queue.put((endpoint, call, response))
@@ -239,7 +239,7 @@ class HttpIntake:
         finally:
             self._long_calls -= not call.may_be_brief
 
-    def _run(self, endpoint: Endpoint, call: _Call) -> object:
+    def _compute_response(self, endpoint: Endpoint, call: _Call) -> object:
         """Compute a response in this thread. Raises HttpError or the endpoint's error."""
         if not call.is_active():
             why = "the deadline passed while the request was queued; the request was not processed"
@@ -247,20 +247,20 @@ class HttpIntake:
         began_s = self._clock.monotonic_s()
         try:
             if call.body:
-                with decoding(call.body):
+                with translate_decode_errors(call.body):
                     call.body = as_utf8(call.body, call.charset)
             found = endpoint.work(call)
         finally:
             if call.may_be_brief:
                 self._streak.record(began_s)
-        self._backlog.responded()
+        self._backlog.record_response()
         return found
 
-    def _work(self) -> None:
-        while self._work_once():
+    def _run_worker(self) -> None:
+        while self._handle_next_request():
             pass
 
-    def _work_once(self) -> bool:
+    def _handle_next_request(self) -> bool:
         """Handle one queued request. Return False if the server is shutting down."""
         due = self._queue.get()
         if due is None:
@@ -268,11 +268,11 @@ class HttpIntake:
         endpoint, call, response = due
         found: object
         try:
-            found = self._run(endpoint, call)
+            found = self._compute_response(endpoint, call)
         except Exception as error:  # noqa: BLE001  # re-raised in the awaiting task
             found = error
         try:
-            response.get_loop().call_soon_threadsafe(_settle, response, found)
+            response.get_loop().call_soon_threadsafe(_resolve_future, response, found)
         except RuntimeError:  # the grace period is over and the loop has closed
             return False
         return True
@@ -283,7 +283,7 @@ class HttpIntake:
         raise error
 
 
-def _settle(response: asyncio.Future[object], found: object) -> None:
+def _resolve_future(response: asyncio.Future[object], found: object) -> None:
     if response.cancelled():
         return
     if isinstance(found, Exception):

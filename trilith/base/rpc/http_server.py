@@ -19,10 +19,10 @@ from trilith.base.errors import SpecError
 from trilith.base.rpc import web
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.http_calls import Failure, Fault, HttpError
-from trilith.base.rpc.http_connections import Certificates, HttpConnections
-from trilith.base.rpc.http_intake import TIMEOUT_HEADER, HttpIntake
-from trilith.base.rpc.listening import PortUnavailableError, listeners, max_connections
-from trilith.base.rpc.metadata import shortened
+from trilith.base.rpc.http_connections import HttpConnections, ReloadingTlsContext
+from trilith.base.rpc.http_intake import TIMEOUT_HEADER, HttpAdmissionControl
+from trilith.base.rpc.listening import PortUnavailableError, max_connections, open_listeners
+from trilith.base.rpc.metadata import truncate_error
 from trilith.base.rpc.openapi import ALIVE, DOCUMENT, READY, Status, openapi_document
 from trilith.base.rpc.service_keys import IDLE_S
 
@@ -53,7 +53,7 @@ _PREFLIGHT_CACHE_S = 7_200
 class HttpServer:
     """An HTTP server that runs in its own threads. Start and stop it from a single thread.
 
-    It is not ready until announce() is called. Without services, it tells every client that it is starting.
+    It is not ready until mark_ready() is called. Without services, it tells every client that it is starting.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class HttpServer:
         self._services = services
         self._clock = clock
         self._tls = tls
-        self._intakes = [HttpIntake(service, clock) for service in services]
+        self._intakes = [HttpAdmissionControl(service, clock) for service in services]
         self._routes = {
             endpoint.path.partition("{")[0]: (endpoint, intake)
             for service, intake in zip(services, self._intakes, strict=True)
@@ -73,18 +73,18 @@ class HttpServer:
         }
         self._idle_s = services[0].idle_s if services else IDLE_S
         self._max_connections = max_connections()
-        self._is_ready = self._is_leaving = self._has_finished = False
+        self._is_ready = self._is_shutting_down = self._has_finished = False
         self._thread: threading.Thread | None = None
         self._grace_s: asyncio.Future[float] | None = None
 
     def start(self, host: str, port: int, *, shares_port: bool = False) -> None:
         """Start listening. See GrpcSettings for `port` and `shares_port`. Raises PortUnavailableError."""
         try:
-            certificates = None if self._tls is None else Certificates(self._tls)
+            certificates = None if self._tls is None else ReloadingTlsContext(self._tls)
         except SpecError as error:
             why = f"{join_host_port(host, port)} cannot be listened on: {error}"
             raise PortUnavailableError(why) from error
-        sockets = listeners(host, port, backlog=_BACKLOG, shared=shares_port)
+        sockets = open_listeners(host, port, backlog=_BACKLOG, shared=shares_port)
         self.port = sockets[0].getsockname()[1]
         loop = asyncio.new_event_loop()
         self._grace_s = grace_s = loop.create_future()
@@ -96,17 +96,17 @@ class HttpServer:
         self._thread = threading.Thread(target=run, name="http", daemon=True)
         self._thread.start()
 
-    def announce(self) -> None:
-        """Report the server as ready, unless withdraw() has been called."""
+    def mark_ready(self) -> None:
+        """Report the server as ready, unless mark_not_ready() has been called."""
         self._is_ready = True
 
-    def withdraw(self) -> None:
+    def mark_not_ready(self) -> None:
         """Report the server as not ready but keep serving, and close each connection after its next response."""
-        self._is_leaving = True
+        self._is_shutting_down = True
 
     def begin_stop(self, grace_s: float) -> None:
         """Stop accepting requests without blocking. stop() waits for the in-flight requests."""
-        self.withdraw()
+        self.mark_not_ready()
         reported, self._grace_s = self._grace_s, None
         if reported is not None:
             reported.get_loop().call_soon_threadsafe(reported.set_result, grace_s)
@@ -123,25 +123,25 @@ class HttpServer:
     async def _serve(
         self,
         sockets: list[socket.socket],
-        certificates: Certificates | None,
+        certificates: ReloadingTlsContext | None,
         grace_s: asyncio.Future[float],
     ) -> None:
         @cache
-        def server() -> web.Server:
+        def build_server() -> web.Server:
             return web.Server(
-                self._handle,
+                self._handle_request,
                 logger=_UNHEARD,
                 access_log=None,
                 auto_decompress=False,
                 keepalive_timeout=self._idle_s,
             )
 
-        def protocol() -> asyncio.Protocol:
-            return server()()
+        def build_protocol() -> asyncio.Protocol:
+            return build_server()()
 
         self._connections = HttpConnections(
             sockets,
-            protocol,
+            build_protocol,
             certificates,
             self._clock,
             self._idle_s,
@@ -149,7 +149,7 @@ class HttpServer:
         )
         self._has_finished = await self._connections.close(await grace_s)
 
-    async def _handle(self, request: web.BaseRequest) -> web.Response:
+    async def _handle_request(self, request: web.BaseRequest) -> web.Response:
         response = await self._respond(request)
         if "Origin" in request.headers:
             with suppress(HttpError):  # an unknown path
@@ -159,63 +159,65 @@ class HttpServer:
         return response
 
     async def _respond(self, request: web.BaseRequest) -> web.Response:
-        connection = self._connections.of(request.protocol)
+        connection = self._connections.connection_for(request.protocol)
         if connection is None:
-            return self._failure(HttpError("UNAVAILABLE", "the connection has closed"), request)
-        connection.awaits_request()
+            return self._error_response(
+                HttpError("UNAVAILABLE", "the connection has closed"), request
+            )
+        connection.mark_request_started()
         try:
             if request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers:
-                return self._preflight(request)
-            return self._response(await self._dispatch(request, connection))
+                return self._handle_preflight(request)
+            return self._json_response(await self._dispatch(request, connection))
         except HttpError as error:
-            return self._failure(error, request)
+            return self._error_response(error, request)
         except Exception:
             incident = uuid.uuid4().hex
             logger.exception("an HTTP request failed, incident %s", incident)
             why = f"internal server error; search the server's log for incident {incident}"
-            return self._failure(HttpError("INTERNAL", why), request)
+            return self._error_response(HttpError("INTERNAL", why), request)
         finally:
-            connection.responded()
+            connection.record_response()
 
     async def _dispatch(self, request: web.BaseRequest, connection: Connection) -> object:
         path = request.path
         if path in (ALIVE, READY):
-            _check_verb(request, "GET")
-            return Status("alive") if path == ALIVE else self._readiness()
+            _check_http_method(request, "GET")
+            return Status("alive") if path == ALIVE else self._check_readiness()
         if not self._services:
             raise HttpError("UNAVAILABLE", _STARTING)
         if path == DOCUMENT:
-            _check_verb(request, "GET")
-            return self._document
+            _check_http_method(request, "GET")
+            return self._openapi_spec
         endpoint, intake, parameters = self._route(path)
-        _check_verb(request, endpoint.verb)
+        _check_http_method(request, endpoint.verb)
         for name, value in request.query.items():
             if name not in endpoint.query:
                 known = ", ".join(endpoint.query) or "none"
                 why = f"{endpoint.path} has no parameter {name!r}; valid parameters: {known}"
                 raise HttpError("INVALID_ARGUMENT", why)
             parameters[name] = value
-        return await intake.respond(endpoint, request, parameters, connection.arrived)
+        return await intake.respond(endpoint, request, parameters, connection.mark_request_received)
 
-    def _preflight(self, request: web.BaseRequest) -> web.Response:
+    def _handle_preflight(self, request: web.BaseRequest) -> web.Response:
         if not self._services:
             raise HttpError("UNAVAILABLE", _STARTING)
         endpoint, intake, _ = self._route(request.path)
         intake.check_origin(endpoint, request.headers)
-        response = self._response(Status("allowed"))
+        response = self._json_response(Status("allowed"))
         response.headers["Access-Control-Allow-Methods"] = endpoint.verb
         response.headers["Access-Control-Allow-Headers"] = _ALLOWED_HEADERS
         response.headers["Access-Control-Max-Age"] = str(_PREFLIGHT_CACHE_S)
         return response
 
-    def _readiness(self) -> Status:
-        if self._is_leaving:
+    def _check_readiness(self) -> Status:
+        if self._is_shutting_down:
             raise HttpError("UNAVAILABLE", "this server is about to stop; try another server")
         if not self._is_ready:
             raise HttpError("UNAVAILABLE", _STARTING)
         return Status("ready")
 
-    def _route(self, path: str) -> tuple[Endpoint, HttpIntake, dict[str, str]]:
+    def _route(self, path: str) -> tuple[Endpoint, HttpAdmissionControl, dict[str, str]]:
         """Return the endpoint for a URL path, its admission controller and its path parameters."""
         before, _, last = path.rpartition("/")
         if (found := self._routes.get(f"{before}/")) is not None:
@@ -230,21 +232,23 @@ class HttpServer:
         )
 
     @cached_property
-    def _document(self) -> object:
+    def _openapi_spec(self) -> object:
         return openapi_document(self._services)
 
-    def _response(self, reply: object, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
+    def _json_response(self, reply: object, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
         response = web.Response(
             body=msgspec.json.encode(reply) + b"\n",
             status=status,
             headers={"Content-Type": "application/json", "Server": "trilith"},
         )
-        if self._is_leaving:
+        if self._is_shutting_down:
             response.force_close()
         return response
 
-    def _failure(self, error: HttpError, request: web.BaseRequest) -> web.Response:
-        response = self._response(Failure(Fault(error.code, shortened(str(error)))), error.status)
+    def _error_response(self, error: HttpError, request: web.BaseRequest) -> web.Response:
+        response = self._json_response(
+            Failure(Fault(error.code, truncate_error(str(error)))), error.status
+        )
         if error.retry_after_s is not None:
             response.headers["Retry-After"] = str(math.ceil(error.retry_after_s))
         if error.status == HTTPStatus.UNAUTHORIZED:
@@ -263,6 +267,6 @@ class _VerbError(HttpError):
         super().__init__("UNIMPLEMENTED", why, status=HTTPStatus.METHOD_NOT_ALLOWED)
 
 
-def _check_verb(request: web.BaseRequest, verb: str) -> None:
+def _check_http_method(request: web.BaseRequest, verb: str) -> None:
     if request.method != verb and (request.method, verb) != ("HEAD", "GET"):
         raise _VerbError(request.path, request.method, verb)

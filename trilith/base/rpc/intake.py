@@ -27,22 +27,28 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import grpc
 from google.protobuf.message import DecodeError
 
-from trilith.base.rpc.arrivals import REJECTION, REQUEST_FIRST, Arrivals, Arrived, rejection_aside
-from trilith.base.rpc.backlog import Backlog
-from trilith.base.rpc.brief_calls import BriefCalls
-from trilith.base.rpc.call_threads import ASIDE, PublicPool
-from trilith.base.rpc.grpc_private import private_api_works, start
-from trilith.base.rpc.metadata import bearer_token, retry_hint
+from trilith.base.rpc.arrivals import (
+    REJECTION,
+    REQUEST_FIRST,
+    ReceivedRequest,
+    ReceiveFirstExecutor,
+    overload_rejection_handler,
+)
+from trilith.base.rpc.backlog import BacklogEstimator
+from trilith.base.rpc.brief_calls import FastCallDispatcher
+from trilith.base.rpc.call_threads import ASIDE, ExecutorAdapter
+from trilith.base.rpc.grpc_private import private_api_works, start_with_idle_work
+from trilith.base.rpc.metadata import bearer_token, retry_after_trailer
 from trilith.base.rpc.slow_clients import UnfinishedCalls, UnreadResponses
 from trilith.base.rpc.stream_window import NetworkThreads, StreamLimits
-from trilith.base.rpc.undecodable import broken_field
+from trilith.base.rpc.undecodable import find_invalid_field
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from trilith.base.clock import Clock
-    from trilith.base.rpc.call_threads import CallThreads
-    from trilith.base.rpc.tokens import TokenRejection, Tokens
+    from trilith.base.rpc.call_threads import CallThreadPool
+    from trilith.base.rpc.tokens import TokenChecker, TokenRejection
 
     Rejected = Callable[[str, grpc.StatusCode], None]
 
@@ -56,7 +62,7 @@ _CAUGHT_UP = 0.5
 _LOG_EVERY_S = 10.0
 
 
-class Intake(grpc.ServerInterceptor):
+class AdmissionInterceptor(grpc.ServerInterceptor):
     """A thread-safe gRPC interceptor that applies admission control to one server's calls.
 
     pool: The executor to pass to grpc.server().
@@ -66,13 +72,13 @@ class Intake(grpc.ServerInterceptor):
         self,
         service: str,
         clock: Clock,
-        threads: CallThreads,
+        threads: CallThreadPool,
         *,
         turns: int,
         max_streams: int,
         max_bytes: int,
         bounds_wait: bool = False,
-        tokens: Tokens | None = None,
+        tokens: TokenChecker | None = None,
         rejected: Rejected | None = None,
         never_waits: Callable[[str], bool] = lambda _method: False,
     ) -> None:
@@ -86,38 +92,38 @@ class Intake(grpc.ServerInterceptor):
         self._prefix = f"/{service}/"
         self._tokens = tokens
         self._threads = threads
-        brief = self._brief = BriefCalls(threads, clock, never_waits)
-        self._backlog = Backlog(clock, lambda: threads.waiting + len(brief))
+        brief = self._brief_calls = FastCallDispatcher(threads, clock, never_waits)
+        self._backlog = BacklogEstimator(clock, lambda: threads.waiting_count + len(brief))
         self._bounds_wait = bounds_wait
-        self._windows = StreamLimits(max_streams, clock)
+        self._stream_limits = StreamLimits(max_streams, clock)
         self._network = NetworkThreads()
         # A semaphore in C: threading's take as long as a tenth of a small call.
-        self._turns = SimpleQueue[None]()
+        self._permits = SimpleQueue[None]()
         for _ in range(turns):
-            self._turns.put(None)
-        self._rejected = rejected or (lambda _method, _code: None)
-        self._undecodable = _UndecodableLog(clock)
+            self._permits.put(None)
+        self._on_rejected = rejected or (lambda _method, _code: None)
+        self._undecodable = _DecodeErrorLog(clock)
         self._handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
         self._unfinished = UnfinishedCalls(clock, threads)
-        self._untaken = UnreadResponses(clock)
-        self.arrivals = Arrivals(
+        self._unread_responses = UnreadResponses(clock)
+        self.arrivals = ReceiveFirstExecutor(
             threads,
             self._unfinished,
             max_bytes,
-            self._rejected,
+            self._on_rejected,
             self._backlog,
-            self._windows,
+            self._stream_limits,
             brief,
             bounds_wait=bounds_wait,
         )
         is_known = private_api_works()
-        self.pool: Any = self.arrivals if is_known else PublicPool(threads)
-        self._rejection = REJECTION if is_known else rejection_aside()
+        self.pool: Any = self.arrivals if is_known else ExecutorAdapter(threads)
+        self._rejection = REJECTION if is_known else overload_rejection_handler()
 
     def start(self, server: grpc.Server) -> None:
         """Start the server that was created with `pool`."""
         if self.pool is self.arrivals:
-            start(server, self._brief)
+            start_with_idle_work(server, self._brief_calls)
         else:
             server.start()
 
@@ -133,133 +139,141 @@ class Intake(grpc.ServerInterceptor):
             found: Any = continuation(handler_call_details)
             if found is None:
                 return None
-            handler = self._handlers[method] = self._guarded(method, found)
+            handler = self._handlers[method] = self._wrap_handler(method, found)
         if not method.startswith(self._prefix):
             return handler
         if self._bounds_wait and self._backlog.is_too_long:  # 0
-            self._rejected(method.rpartition("/")[2], grpc.StatusCode.RESOURCE_EXHAUSTED)
+            self._on_rejected(method.rpartition("/")[2], grpc.StatusCode.RESOURCE_EXHAUSTED)
             return self._rejection
         if self._tokens is None:
             return handler
-        rejection = self._tokens.rejection(  # 1
+        rejection = self._tokens.rejection_reason(  # 1
             bearer_token(handler_call_details.invocation_metadata)
         )
-        return handler if rejection is None else self._turn_away(method, rejection)
+        return handler if rejection is None else self._rejection_handler(method, rejection)
 
-    def look(self) -> None:
+    def check_timeouts(self) -> None:
         """Time out stalled clients and adjust the stream limits of connections. Call this periodically."""
-        self._unfinished.look()
-        self._untaken.look()
-        self._windows.look()
-        if not self.arrivals.were_late() and self._backlog.fullness == 0.0:
-            self._windows.widen()
-        if self._windows.are_narrow:
-            self._network.read_in_batches()
+        self._unfinished.check_timeouts()
+        self._unread_responses.check_timeouts()
+        self._stream_limits.restore_idle_limits()
+        if not self.arrivals.take_late_flag() and self._backlog.load_ratio == 0.0:
+            self._stream_limits.raise_limits()
+        if self._stream_limits.is_any_reduced:
+            self._network.use_batch_scheduling()
         else:
-            self._network.read_at_once()
+            self._network.use_default_scheduling()
 
-    def _guarded(self, path: str, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
+    def _wrap_handler(self, path: str, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
         """Wrap a handler so that it receives its request lazily, as bytes, and decodes it itself."""
         method = path.rpartition("/")[2]
         decode = handler.request_deserializer
 
-        def request_of(requests: Iterator[bytes], context: grpc.ServicerContext) -> Any:
+        def receive_request(requests: Iterator[bytes], context: grpc.ServicerContext) -> Any:
             body = self.arrivals.wait(method, requests, context)  # 2
-            return self._decoded(method, decode, body, context)
+            return self._decode_request(method, decode, body, context)
 
         def respond(requests: Iterator[bytes], context: grpc.ServicerContext) -> Any:
-            found = handler.unary_unary(request_of(requests, context), context)
-            self._untaken.add(context)  # 6
+            found = handler.unary_unary(receive_request(requests, context), context)
+            self._unread_responses.add(context)  # 6
             return found
 
-        def respond_in_turn(
-            requests: Arrived | Iterator[bytes], context: grpc.ServicerContext
+        def respond_with_limit(
+            requests: ReceivedRequest | Iterator[bytes], context: grpc.ServicerContext
         ) -> Any:
-            if not isinstance(requests, Arrived):
+            if not isinstance(requests, ReceivedRequest):
                 requests = self.arrivals.admit(self.arrivals.wait(method, requests, context))
             try:
-                found = self._respond_in_turn(method, handler, requests, context)
+                found = self._respond_with_limit(method, handler, requests, context)
             finally:
-                self.arrivals.leave(requests)
-            self._untaken.add(context)  # 6
+                self.arrivals.release(requests)
+            self._unread_responses.add(context)  # 6
             return found
 
-        def stream(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[Any]:
-            request = request_of(requests, context)
-            self._threads.detach(self._threads.current)
+        def respond_streaming(
+            requests: Iterator[bytes], context: grpc.ServicerContext
+        ) -> Iterator[Any]:
+            request = receive_request(requests, context)
+            self._threads.detach(self._threads.current_call)
             yield from handler.unary_stream(request, context)
 
-        def begin(
+        def start_nonblocking_stream(
             requests: Iterator[bytes], context: grpc.ServicerContext, send: Callable[[Any], None]
         ) -> None:
-            handler.unary_stream(request_of(requests, context), context, send)
+            handler.unary_stream(receive_request(requests, context), context, send)
 
-        def converse(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[Any]:
+        def respond_bidi(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[Any]:
             # Reflection sends only a few requests, so the whole stream gets the timeout of one body.
-            self._unfinished.add(context, self._threads.current)
-            self._threads.detach(self._threads.current)
+            self._unfinished.add(context, self._threads.current_call)
+            self._threads.detach(self._threads.current_call)
             try:
-                messages = (self._decoded(method, decode, body, context) for body in requests)
+                messages = (
+                    self._decode_request(method, decode, body, context) for body in requests
+                )
                 yield from handler.stream_stream(messages, context)
             finally:
                 self._unfinished.remove(context)
 
         serialize = handler.response_serializer
         if handler.request_streaming:
-            return grpc.stream_stream_rpc_method_handler(converse, None, serialize)
+            return grpc.stream_stream_rpc_method_handler(respond_bidi, None, serialize)
         if not handler.response_streaming:
             if path.startswith(self._prefix):
-                setattr(respond_in_turn, REQUEST_FIRST, method)
-                return grpc.stream_unary_rpc_method_handler(respond_in_turn, None, serialize)
+                setattr(respond_with_limit, REQUEST_FIRST, method)
+                return grpc.stream_unary_rpc_method_handler(respond_with_limit, None, serialize)
             return grpc.stream_unary_rpc_method_handler(respond, None, serialize)
         if getattr(handler.unary_stream, "experimental_non_blocking", False):
             # For Health.Watch, gRPC passes `send`, and the call continues without a thread.
-            begin.experimental_non_blocking = True  # type: ignore[attr-defined]
-            return grpc.stream_stream_rpc_method_handler(begin, None, serialize)
-        return grpc.stream_stream_rpc_method_handler(stream, None, serialize)
+            start_nonblocking_stream.experimental_non_blocking = True  # type: ignore[attr-defined]
+            return grpc.stream_stream_rpc_method_handler(start_nonblocking_stream, None, serialize)
+        return grpc.stream_stream_rpc_method_handler(respond_streaming, None, serialize)
 
-    def _turn_away(self, method: str, rejection: TokenRejection) -> grpc.RpcMethodHandler[Any, Any]:
+    def _rejection_handler(
+        self, method: str, rejection: TokenRejection
+    ) -> grpc.RpcMethodHandler[Any, Any]:
         """Return a handler that rejects a call for an invalid token or an exceeded rate limit."""
 
         def reject(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:
             if rejection.retry_after_s is None:
                 self._reject(method, context, grpc.StatusCode.UNAUTHENTICATED, rejection.why)
-            self._reject_for_now(method, context, rejection.why, rejection.retry_after_s)
+            self._reject_with_retry_hint(method, context, rejection.why, rejection.retry_after_s)
 
         return grpc.stream_unary_rpc_method_handler(reject)
 
-    def _respond_in_turn(
-        self, method: str, handler: Any, request: Arrived, context: grpc.ServicerContext
+    def _respond_with_limit(
+        self, method: str, handler: Any, request: ReceivedRequest, context: grpc.ServicerContext
     ) -> Any:
         """Wait until the concurrency limit allows the call, then run the handler and return its response."""
-        self._backlog.requested(context.time_remaining())
+        self._backlog.record_deadline(context.time_remaining())
         if not request.has_room:  # 3
-            self._reject_for_now(
+            self._reject_with_retry_hint(
                 method,
                 context,
                 "this server has reached its memory limit for in-flight requests; try again in a moment",
             )
         decode, work = handler.request_deserializer, handler.unary_unary
         if hasattr(work, ASIDE):
-            self._threads.detach(self._threads.current)
-            return work(self._decoded(method, decode, request.body, context), context)
-        self._await_turn(method, context)  # 4
+            self._threads.detach(self._threads.current_call)
+            return work(self._decode_request(method, decode, request.body, context), context)
+        self._acquire_permit(method, context)  # 4
         try:
-            response = work(self._decoded(method, decode, request.body, context), context)
+            response = work(self._decode_request(method, decode, request.body, context), context)
         finally:
-            self._turns.put(None)
-        self._backlog.responded()
-        if self._windows.are_narrow:
-            self._windows.responded(context.peer(), widen=self._backlog.fullness < _CAUGHT_UP)
+            self._permits.put(None)
+        self._backlog.record_response()
+        if self._stream_limits.is_any_reduced:
+            self._stream_limits.record_response(
+                context.peer(), widen=self._backlog.load_ratio < _CAUGHT_UP
+            )
         return response
 
-    def _await_turn(self, method: str, context: grpc.ServicerContext) -> None:
+    def _acquire_permit(self, method: str, context: grpc.ServicerContext) -> None:
         try:
-            self._turns.get(block=False)
+            self._permits.get(block=False)
         except Empty:
             left_s = min(context.time_remaining(), threading.TIMEOUT_MAX)
             try:
-                self._turns.get(timeout=left_s)
+                self._permits.get(timeout=left_s)
             except Empty:
                 self._reject(
                     method,
@@ -268,7 +282,7 @@ class Intake(grpc.ServerInterceptor):
                     "the deadline passed while the request was queued; the request was not processed",
                 )
 
-    def _decoded(
+    def _decode_request(
         self,
         method: str,
         decode: Callable[[bytes], Any] | None,
@@ -286,43 +300,43 @@ class Intake(grpc.ServerInterceptor):
             return decode(body)
         except DecodeError as error:
             kind = getattr(getattr(decode, "__self__", None), "DESCRIPTOR", None)
-            where = None if kind is None else broken_field(body, kind)
+            where = None if kind is None else find_invalid_field(body, kind)
             why = f"the request cannot be decoded ({len(body)} bytes): {where or error}"
         self._undecodable.record(method, context.peer(), why)
         return self._reject(method, context, grpc.StatusCode.INVALID_ARGUMENT, why)
 
-    def _reject_for_now(
+    def _reject_with_retry_hint(
         self, method: str, context: grpc.ServicerContext, why: str, wait_s: float = _ROOM_S
     ) -> NoReturn:
         """Reject a call with a hint for when to retry."""
-        context.set_trailing_metadata(retry_hint(wait_s))
+        context.set_trailing_metadata(retry_after_trailer(wait_s))
         self._reject(method, context, grpc.StatusCode.RESOURCE_EXHAUSTED, why)
 
     def _reject(
         self, method: str, context: grpc.ServicerContext, code: grpc.StatusCode, why: str
     ) -> NoReturn:
-        self._rejected(method, code)
+        self._on_rejected(method, code)
         context.abort(code, why)
         raise AssertionError("context.abort() did not raise")
 
 
-class _UndecodableLog:
+class _DecodeErrorLog:
     """A rate-limited log of requests that could not be decoded."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._next_s = float("-inf")
+        self._next_log_s = float("-inf")
         self._count = 0
 
     def record(self, method: str, peer: str, why: str) -> None:
         now_s = self._clock.monotonic_s()
         with self._lock:
             self._count += 1
-            if now_s < self._next_s:
+            if now_s < self._next_log_s:
                 return
             count, self._count = self._count, 0
-            self._next_s = now_s + _LOG_EVERY_S
+            self._next_log_s = now_s + _LOG_EVERY_S
         logger.warning(
             "rejected %d undecodable request(s) since the last warning; the latest was %s from %s: %s",
             count,

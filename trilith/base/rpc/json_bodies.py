@@ -41,7 +41,7 @@ def as_utf8(body: bytes, charset: str | None) -> bytes:
     return body
 
 
-def check_containers(body: bytes) -> None:
+def check_container_count(body: bytes) -> None:
     """Raise ValueError if JSON has too many objects or arrays, without decoding it."""
     for opening, name in ((b"{", "objects"), (b"[", "arrays")):
         # One more is allowed for the container of all the others.
@@ -65,7 +65,7 @@ def _count_outside_strings(body: bytes, character: bytes) -> int:
     return count
 
 
-def parse(body: bytes) -> Any:
+def parse_json(body: bytes) -> Any:
     """Parse JSON, including the NaN and Infinity that Python writes. Raises ValueError and RecursionError."""
     try:
         return msgspec.json.decode(body)
@@ -77,22 +77,22 @@ def parse(body: bytes) -> Any:
     return value
 
 
-def decode(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Request:
+def decode_request(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Request:
     """Decode a request. Raises ValueError and RecursionError.
 
     A body that does not match the type exactly is converted: null members are dropped, member names match in any case
     and without underscores, and numbers may be strings. Keys of mappings, such as feature names, stay as they are.
     """
-    check_containers(body)
+    check_container_count(body)
     with suppress(msgspec.DecodeError):
         return decoder.decode(body)
     kind: Any = decoder.type
-    value = _normalized(parse(body), _type_info(kind))
+    value = _normalize(parse_json(body), _type_info(kind))
     request: _Request = msgspec.convert(value, kind, strict=False)
     return request
 
 
-def folded(name: str) -> str:
+def normalize_field_name(name: str) -> str:
     """Return the form that snake_case, camelCase, PascalCase and kebab-case spellings of a name share."""
     return name.replace("_", "").replace("-", "").strip().casefold()
 
@@ -102,37 +102,37 @@ def _type_info(kind: Any) -> inspect.Type:
     return inspect.type_info(kind)
 
 
-def _options(kind: inspect.Type) -> list[inspect.Type]:
+def _union_variants(kind: inspect.Type) -> list[inspect.Type]:
     if isinstance(kind, inspect.Metadata):
-        return _options(kind.type)
+        return _union_variants(kind.type)
     if isinstance(kind, inspect.UnionType):
-        return [option for member in kind.types for option in _options(member)]
+        return [option for member in kind.types for option in _union_variants(member)]
     return [kind]
 
 
-def _normalized(value: Any, kind: inspect.Type) -> Any:
-    for option in _options(kind):
+def _normalize(value: Any, kind: inspect.Type) -> Any:
+    for option in _union_variants(kind):
         match option, value:
             case inspect.StructType(), dict():
-                return _members(value, option)
+                return _normalize_struct(value, option)
             case inspect.DictType(value_type=inner), dict() if _is_typed(inner):
                 return {
-                    key: _normalized(item, inner) for key, item in value.items() if item is not None
+                    key: _normalize(item, inner) for key, item in value.items() if item is not None
                 }
             case inspect.ListType(item_type=inner), list() if _is_typed(inner):
-                return [_normalized(item, inner) for item in value]
+                return [_normalize(item, inner) for item in value]
     return value
 
 
 def _is_typed(kind: inspect.Type) -> bool:
-    return not isinstance(_options(kind)[0], inspect.AnyType)
+    return not isinstance(_union_variants(kind)[0], inspect.AnyType)
 
 
-def _members(given: dict[str, Any], struct: inspect.StructType) -> dict[str, Any]:
-    fields = {folded(field.name): field for field in struct.fields}
+def _normalize_struct(given: dict[str, Any], struct: inspect.StructType) -> dict[str, Any]:
+    fields = {normalize_field_name(field.name): field for field in struct.fields}
     members: dict[str, Any] = {}
     for name, value in given.items():
-        field = fields.get(folded(name))
+        field = fields.get(normalize_field_name(name))
         if value is None:
             continue
         if field is None:
@@ -141,14 +141,14 @@ def _members(given: dict[str, Any], struct: inspect.StructType) -> dict[str, Any
             )
         if field.name in members:
             raise ValueError(f"field `{field.name}` is given in two spellings; send one")
-        members[field.name] = _member(value, field)
+        members[field.name] = _normalize_field(value, field)
     return members
 
 
-def _member(value: Any, field: inspect.Field) -> Any:
-    kinds = {type(option) for option in _options(field.type)}
+def _normalize_field(value: Any, field: inspect.Field) -> Any:
+    kinds = {type(option) for option in _union_variants(field.type)}
     if not isinstance(value, float) or inspect.FloatType in kinds or inspect.IntType not in kinds:
-        return _normalized(value, field.type)
+        return _normalize(value, field.type)
     if field.name.endswith("_us") and abs(value) < 1 << 63:
         return round(value)  # time.time() * 1e6 has a fraction
     if abs(value) >= _EXACT:

@@ -27,20 +27,20 @@ class PortUnavailableError(PsError, OperationalError):
     """A server cannot listen on the requested address."""
 
 
-def take_over(host: str, port: int) -> None:
+def stop_startup_server(host: str, port: int) -> None:
     """Stop the temporary startup server on this address, if any, so that the real server can bind it."""
     if stop := STARTING.pop((host, port), None):
         stop()
 
 
-def listeners(
+def open_listeners(
     host: str, port: int, *, backlog: int = 1, shared: bool = False
 ) -> list[socket.socket]:
     """Open a listening socket on each address of a host. Raises PortUnavailableError.
 
     port: The port for all sockets, or 0 for any free port. shared: Whether to set SO_REUSEPORT.
     """
-    take_over(host, port)
+    stop_startup_server(host, port)
     sockets: list[socket.socket] = []
     rejected: OSError | None = None
     try:
@@ -54,7 +54,7 @@ def listeners(
     for family, _, _, _, (name, _, *more) in dict.fromkeys(found):
         taken = sockets[0].getsockname()[1] if sockets else port
         try:
-            sockets.append(_listening(family, (name, taken, *more), backlog, shared=shared))
+            sockets.append(_open_listener(family, (name, taken, *more), backlog, shared=shared))
         except OSError as error:
             # A name may resolve to IPv4 and IPv6 addresses, while this machine supports only one family.
             if rejected is None or error.errno == errno.EADDRINUSE:
@@ -67,14 +67,14 @@ def listeners(
     return sockets
 
 
-class HeldPort:
+class ReservedPort:
     """A port that is reserved until release(), without serving any requests.
 
     With port 0, only the host is checked. Raises PortUnavailableError.
     """
 
     def __init__(self, host: str, port: int) -> None:
-        self._sockets = listeners(host, port)
+        self._sockets = open_listeners(host, port)
         if port == 0:
             self.release()
 
@@ -88,10 +88,10 @@ class HeldPort:
 BAD_CERTIFICATE = "the TLS certificate or key is unusable; provide matching PEM files"
 
 
-def why_unavailable(host: str, port: int, otherwise: object) -> str:
+def explain_bind_failure(host: str, port: int, otherwise: object) -> str:
     """Explain why a server could not listen on an address. `otherwise` is the fallback reason."""
     try:
-        HeldPort(host, port).release()
+        ReservedPort(host, port).release()
     except PortUnavailableError as error:
         return str(error)
     return f"{join_host_port(host, port)} cannot be listened on: {otherwise}"
@@ -110,7 +110,7 @@ def max_connections() -> int:
     return max(_LEAST_CONNECTIONS, files // 4)
 
 
-def allow_more_files() -> None:
+def raise_open_file_limit() -> None:
     """Raise the soft open-file limit, often 1,024 by default, to the hard limit or at most 65,536."""
     files, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _ENOUGH_FILES if most == resource.RLIM_INFINITY else min(most, _ENOUGH_FILES)
@@ -119,7 +119,7 @@ def allow_more_files() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
 
 
-def _listening(
+def _open_listener(
     family: socket.AddressFamily, address: tuple[object, ...], backlog: int, *, shared: bool
 ) -> socket.socket:
     # asyncio sets TCP_NODELAY only if the protocol is given explicitly.

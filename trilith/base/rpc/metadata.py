@@ -16,7 +16,7 @@ _LONGEST_MESSAGE = 1_000
 _LONGEST_ENCODED = 2_000
 
 
-def credentials(token: str) -> tuple[tuple[str, str], ...]:
+def bearer_metadata(token: str) -> tuple[tuple[str, str], ...]:
     """Return the gRPC metadata that carries a bearer token."""
     return ((_TOKEN_KEY, _TOKEN_SCHEME + token),)
 
@@ -29,27 +29,27 @@ def bearer_token(metadata: tuple[tuple[str, str | bytes], ...]) -> bytes:
     return token.strip() if scheme.lower() == _TOKEN_SCHEME.strip().lower().encode() else said
 
 
-def retry_hint(after_s: float) -> tuple[tuple[str, str], ...]:
+def retry_after_trailer(after_s: float) -> tuple[tuple[str, str], ...]:
     """Return the trailer that tells a rejected client when to retry."""
     return ((RETRY_KEY, str(math.ceil(after_s * 1_000))),)
 
 
-def abort(
+def abort_call(
     context: grpc.ServicerContext, code: grpc.StatusCode, message: str, retry_s: float | None = None
 ) -> NoReturn:
     """End a call with an error status. `retry_s` tells the client when to retry."""
     if retry_s is not None:
-        context.set_trailing_metadata(retry_hint(retry_s))
-    context.abort(code, shortened(message))
+        context.set_trailing_metadata(retry_after_trailer(retry_s))
+    context.abort(code, truncate_error(message))
 
 
-def shortened(message: str) -> str:
+def truncate_error(message: str) -> str:
     """Truncate an error message so that it fits into a gRPC header after percent-encoding."""
-    if len(message) <= _LONGEST_MESSAGE and _is_plain_text(message):
+    if len(message) <= _LONGEST_MESSAGE and _is_header_safe(message):
         return message
     size = 0
     for at, sign in enumerate(message):
-        size += 1 if _is_plain_text(sign) else 3 * len(sign.encode(errors="replace"))
+        size += 1 if _is_header_safe(sign) else 3 * len(sign.encode(errors="replace"))
         if at >= _LONGEST_MESSAGE or size > _LONGEST_ENCODED:
             message = f"{message[:at]}..."
             break
@@ -57,6 +57,6 @@ def shortened(message: str) -> str:
     return message.encode(errors="replace").decode()
 
 
-def _is_plain_text(text: str) -> bool:
+def _is_header_safe(text: str) -> bool:
     """Return whether the string needs no percent-encoding in a header."""
     return text.isascii() and text.isprintable() and "%" not in text

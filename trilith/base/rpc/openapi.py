@@ -54,15 +54,15 @@ def openapi_document(services: Sequence[HttpService]) -> dict[str, Any]:
     schemas = {id(kind): schema for kind, schema in zip(kinds, found, strict=True)}
     paths: dict[str, Any] = {
         endpoint.path: {
-            endpoint.verb.lower(): _operation(endpoint, schemas, service.tokens is not None)
+            endpoint.verb.lower(): _operation_spec(endpoint, schemas, service.tokens is not None)
         }
         for service in services
         for endpoint in service.endpoints
     }
-    well = _body(schemas[id(Status)], "The check passed.")
-    paths[ALIVE] = _probe("Alive", "Check whether the server process is alive.", {"200": well})
-    unready = _body(schemas[id(Failure)], "The server is starting or about to stop.")
-    paths[READY] = _probe(
+    well = _body_spec(schemas[id(Status)], "The check passed.")
+    paths[ALIVE] = _probe_spec("Alive", "Check whether the server process is alive.", {"200": well})
+    unready = _body_spec(schemas[id(Failure)], "The server is starting or about to stop.")
+    paths[READY] = _probe_spec(
         "Ready", "Check whether the server is ready for requests.", {"200": well, "503": unready}
     )
     return {
@@ -72,46 +72,53 @@ def openapi_document(services: Sequence[HttpService]) -> dict[str, Any]:
         "components": {
             "schemas": components,
             "responses": {
-                status: _body(schemas[id(Failure)], text) for status, text in _FAILURES.items()
+                status: _body_spec(schemas[id(Failure)], text) for status, text in _FAILURES.items()
             },
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
 
 
-def _operation(endpoint: Endpoint, schemas: Mapping[int, Any], has_tokens: bool) -> dict[str, Any]:
+def _operation_spec(
+    endpoint: Endpoint, schemas: Mapping[int, Any], has_tokens: bool
+) -> dict[str, Any]:
     deadline = (
         "The client's timeout in milliseconds. The server rejects a request that cannot meet it."
     )
     parameters: list[dict[str, Any]] = [
-        _parameter(name, "query", text) for name, text in endpoint.query.items()
+        _parameter_spec(name, "query", text) for name, text in endpoint.query.items()
     ]
-    parameters.append(_parameter(TIMEOUT_HEADER, "header", deadline, "integer"))
+    parameters.append(_parameter_spec(TIMEOUT_HEADER, "header", deadline, "integer"))
     if name := endpoint.path.partition("{")[2].removesuffix("}"):
-        parameters.append({**_parameter(name, "path", f"The name of a {name}."), "required": True})
+        parameters.append(
+            {**_parameter_spec(name, "path", f"The name of a {name}."), "required": True}
+        )
     found: dict[str, Any] = {
         "operationId": endpoint.method,
         "summary": endpoint.summary,
         "parameters": parameters,
         "responses": {
-            "200": _body(schemas[id(endpoint.response)], "A successful response."),
+            "200": _body_spec(schemas[id(endpoint.response)], "A successful response."),
             **{status: {"$ref": f"#/components/responses/{status}"} for status in _FAILURES},
         },
     }
     if endpoint.request is not None:
-        found["requestBody"] = {**_body(schemas[id(endpoint.request)], "JSON."), "required": True}
+        found["requestBody"] = {
+            **_body_spec(schemas[id(endpoint.request)], "JSON."),
+            "required": True,
+        }
     if has_tokens:
         found["security"] = [{"token": []}]
     return found
 
 
-def _probe(name: str, summary: str, responses: Mapping[str, Any]) -> dict[str, Any]:
+def _probe_spec(name: str, summary: str, responses: Mapping[str, Any]) -> dict[str, Any]:
     return {"get": {"operationId": name, "summary": summary, "responses": responses}}
 
 
-def _parameter(name: str, place: str, text: str, kind: str = "string") -> dict[str, Any]:
+def _parameter_spec(name: str, place: str, text: str, kind: str = "string") -> dict[str, Any]:
     return {"name": name, "in": place, "description": text, "schema": {"type": kind}}
 
 
-def _body(schema: Any, text: str) -> dict[str, Any]:
+def _body_spec(schema: Any, text: str) -> dict[str, Any]:
     return {"description": text, "content": {"application/json": {"schema": schema}}}

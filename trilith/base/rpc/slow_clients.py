@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     import grpc
 
     from trilith.base.clock import Clock
-    from trilith.base.rpc.call_threads import CallThreads, ScheduledCall
+    from trilith.base.rpc.call_threads import CallThreadPool, ScheduledCall
 
 # The timeout for receiving a request, and the shorter one used while more than MANY are outstanding.
 BODY_S, SHORT_BODY_S = 10.0, 1.0
@@ -31,39 +31,39 @@ class CancelableCall(Protocol):
 class UnfinishedCalls:
     """A thread-safe list of calls whose requests are still arriving, which normally takes milliseconds."""
 
-    def __init__(self, clock: Clock, threads: CallThreads) -> None:
+    def __init__(self, clock: Clock, threads: CallThreadPool) -> None:
         self._clock = clock
         self._threads = threads
         self._lock = threading.Lock()
-        self._began: dict[CancelableCall, tuple[float, ScheduledCall]] = {}
+        self._started_calls: dict[CancelableCall, tuple[float, ScheduledCall]] = {}
 
     def add(self, call: CancelableCall, job: ScheduledCall) -> None:
         """Start timing the arrival of a call's request."""
         began = self._clock.monotonic_s(), job
         with self._lock:
-            self._began[call] = began
+            self._started_calls[call] = began
 
     def remove(self, call: CancelableCall) -> bool:
         """Stop timing a call. Return False if it was already canceled for being too slow."""
         with self._lock:
-            return self._began.pop(call, None) is not None
+            return self._started_calls.pop(call, None) is not None
 
-    def look(self) -> None:
+    def check_timeouts(self) -> None:
         """Stop counting slowly arriving requests toward concurrency limits, and cancel timed-out ones."""
         now_s = self._clock.monotonic_s()
         slow: list[ScheduledCall] = []
         overdue: list[CancelableCall] = []
         with self._lock:
-            for call, (began_s, job) in self._began.items():
+            for call, (began_s, job) in self._started_calls.items():
                 if now_s - began_s < MOMENT_S:
                     break
                 if len(slow) < MOST_DETACHED:
                     slow.append(job)
-                is_many = len(self._began) - len(overdue) > MANY
+                is_many = len(self._started_calls) - len(overdue) > MANY
                 if now_s - began_s >= (SHORT_BODY_S if is_many else BODY_S):
                     overdue.append(call)
             for call in overdue:
-                del self._began[call]
+                del self._started_calls[call]
         for job in slow:
             self._threads.detach(job)
         for call in overdue:
@@ -80,31 +80,31 @@ class UnreadResponses:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._responded: dict[grpc.ServicerContext, float] = {}
+        self._response_times_s: dict[grpc.ServicerContext, float] = {}
 
     def add(self, call: grpc.ServicerContext) -> None:
         """Track a response until gRPC reports that the client has read it or disconnected."""
         if call.time_remaining() <= CALL_TIMEOUT_S:
             return
         with self._lock:
-            self._responded[call] = self._clock.monotonic_s()
+            self._response_times_s[call] = self._clock.monotonic_s()
         if not call.add_callback(lambda: self._remove(call)):
             self._remove(call)
 
-    def look(self) -> None:
+    def check_timeouts(self) -> None:
         """Cancel the calls whose responses have been unread for too long."""
         now_s = self._clock.monotonic_s()
         overdue = []
         with self._lock:
-            for call, responded_s in self._responded.items():
+            for call, responded_s in self._response_times_s.items():
                 if now_s - responded_s < CALL_TIMEOUT_S:
                     break
                 overdue.append(call)
             for call in overdue:
-                del self._responded[call]
+                del self._response_times_s[call]
         for call in overdue:
             call.cancel()
 
     def _remove(self, call: grpc.ServicerContext) -> None:
         with self._lock:
-            self._responded.pop(call, None)
+            self._response_times_s.pop(call, None)

@@ -38,87 +38,89 @@ class StreamLimits:
 
     def __init__(self, streams: int, clock: Clock) -> None:
         """Start each connection's limit at `streams`, the server's grpc.max_concurrent_streams."""
-        self._most_each = max(0, streams - LEAST)
+        self._max_per_connection = max(0, streams - LEAST)
         self._lock = threading.Lock()
         self._clock = clock
         # The retained calls and the time of the last activity, by connection.
-        self._kept: dict[str, list[object]] = {}
-        self._heard_s: dict[str, float] = {}
-        self._left = MOST_KEPT
+        self._retained_calls: dict[str, list[object]] = {}
+        self._last_activity_s: dict[str, float] = {}
+        self._retain_budget = MOST_KEPT
 
     @property
-    def may_narrow(self) -> bool:
-        """Whether narrow() may be called again, given the cap on retained rejected calls."""
-        return self._left > 0
+    def can_reduce_limit(self) -> bool:
+        """Whether reduce_limit() may be called again, given the cap on retained rejected calls."""
+        return self._retain_budget > 0
 
     @property
-    def are_narrow(self) -> bool:
+    def is_any_reduced(self) -> bool:
         """Whether any connection's limit on concurrent calls is currently reduced."""
-        return bool(self._kept)
+        return bool(self._retained_calls)
 
-    def narrow(self, call: object, peer: str) -> None:
+    def reduce_limit(self, call: object, peer: str) -> None:
         """Keep a reference to a rejected call, so that gRPC allows its connection one less concurrent call.
 
         peer: Empty if the call ended before it was accepted. Such a call is kept until no request is queued.
         """
         now_s = self._clock.monotonic_s() if peer else math.inf
         with self._lock:
-            self._heard_s[peer] = now_s
-            self._left -= 1
-            kept = self._kept.setdefault(peer, [])
-            if len(kept) < self._most_each:
+            self._last_activity_s[peer] = now_s
+            self._retain_budget -= 1
+            kept = self._retained_calls.setdefault(peer, [])
+            if len(kept) < self._max_per_connection:
                 kept.append(call)
 
-    def responded(self, peer: str, *, widen: bool) -> None:
+    def record_response(self, peer: str, *, widen: bool) -> None:
         """Record a response to a client. If `widen` is set, allow the client one more concurrent call."""
         now_s = self._clock.monotonic_s()
         with self._lock:
-            if kept := self._kept.get(peer):
-                self._heard_s[peer] = now_s
+            if kept := self._retained_calls.get(peer):
+                self._last_activity_s[peer] = now_s
                 if widen:
                     kept.pop()
-                    self._left += 1
+                    self._retain_budget += 1
 
-    def look(self) -> None:
+    def restore_idle_limits(self) -> None:
         """Restore the concurrent-call limit of connections that have become inactive."""
         gone_s = self._clock.monotonic_s() - GONE_S
         with self._lock:
-            for peer in [peer for peer, heard_s in self._heard_s.items() if heard_s < gone_s]:
-                del self._heard_s[peer]
-                self._left += len(self._kept.pop(peer))
+            for peer in [
+                peer for peer, heard_s in self._last_activity_s.items() if heard_s < gone_s
+            ]:
+                del self._last_activity_s[peer]
+                self._retain_budget += len(self._retained_calls.pop(peer))
 
-    def widen(self) -> None:
+    def raise_limits(self) -> None:
         """Raise each connection's limit on concurrent calls by one step. Call this when no request is queued.
 
         Limits rise gradually, because the queue also looks empty if calls arrive faster than gRPC accepts
         them.
         """
-        if not self._kept:
+        if not self._retained_calls:
             return
         with self._lock:
-            for peer, kept in list(self._kept.items()):
+            for peer, kept in list(self._retained_calls.items()):
                 del kept[-STEP:]
                 if not kept:
-                    del self._kept[peer], self._heard_s[peer]
-            self._left = MOST_KEPT - sum(map(len, self._kept.values()))
+                    del self._retained_calls[peer], self._last_activity_s[peer]
+            self._retain_budget = MOST_KEPT - sum(map(len, self._retained_calls.values()))
 
 
 class NetworkThreads:
     """A controller that sets the Linux scheduling policy of gRPC's network threads. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._batched: set[int] = set()
+        self._batch_thread_ids: set[int] = set()
 
-    def read_in_batches(self) -> None:
+    def use_batch_scheduling(self) -> None:
         """Switch all current network threads to SCHED_BATCH, if the system supports it."""
         for thread, name in thread_names().items():
-            is_new = thread not in self._batched and name.startswith(_NAME)
+            is_new = thread not in self._batch_thread_ids and name.startswith(_NAME)
             if is_new and set_batch_policy(thread, on=True):
-                self._batched.add(thread)
+                self._batch_thread_ids.add(thread)
 
-    def read_at_once(self) -> None:
+    def use_default_scheduling(self) -> None:
         """Restore the default scheduling policy."""
-        if self._batched:
-            self.read_in_batches()  # finds the new threads, which inherited the policy
-        while self._batched:
-            set_batch_policy(self._batched.pop(), on=False)
+        if self._batch_thread_ids:
+            self.use_batch_scheduling()  # finds the new threads, which inherited the policy
+        while self._batch_thread_ids:
+            set_batch_policy(self._batch_thread_ids.pop(), on=False)

@@ -46,10 +46,10 @@ def ssl_context(tls: Tls, *, is_server: bool) -> ssl.SSLContext:
     if is_server:  # a client would mistake a session ticket for the start of a response
         context.num_tickets = 0
     if tls.cert is not None and tls.key is not None:
-        with _path_of(tls.cert) as cert, _path_of(tls.key) as key:
+        with _temporary_pem_path(tls.cert) as cert, _temporary_pem_path(tls.key) as key:
             context.load_cert_chain(cert, key)
     if tls.ca is not None:
-        with _path_of(tls.ca) as ca:
+        with _temporary_pem_path(tls.ca) as ca:
             context.load_verify_locations(ca)
         context.verify_mode = ssl.CERT_REQUIRED
     elif not is_server:
@@ -58,7 +58,7 @@ def ssl_context(tls: Tls, *, is_server: bool) -> ssl.SSLContext:
 
 
 @contextmanager
-def _path_of(pem: Pem) -> Iterator[str]:
+def _temporary_pem_path(pem: Pem) -> Iterator[str]:
     """Yield the path of a nameless file with the PEM data, because `ssl` reads keys only from files."""
     with os.fdopen(memory_file("pem"), "w+b") if has_memory_files() else TemporaryFile() as file:
         file.write(pem.read_bytes() if isinstance(pem, Path) else pem)

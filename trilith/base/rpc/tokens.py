@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
-from trilith.base.rpc.metadata import credentials
+from trilith.base.rpc.metadata import bearer_metadata
 from trilith.base.watched_files import WatchedFiles
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class TokenRejection:
 
 
 @dataclass(slots=True)
-class _Pace:
+class _RateLimitState:
     """The state of a token's rate limiter. `due_s` is the time at which its allowance is fully replenished."""
 
     calls_per_s: float | None
@@ -67,7 +67,7 @@ class _Pace:
     feedback_only: bool = False
 
 
-class Tokens:
+class TokenChecker:
     """A thread-safe checker of a service's tokens and their rate limits.
 
     Tokens are looked up by their hash, so the lookup time reveals nothing about them.
@@ -83,22 +83,22 @@ class Tokens:
         self._files = WatchedFiles(
             [source.file for source in self._sources if source.file is not None]
         )
-        self._paces: dict[bytes, _Pace] = {}
-        self._poll_s = clock.monotonic_s() + _POLL_S
+        self._rate_limits: dict[bytes, _RateLimitState] = {}
+        self._next_poll_s = clock.monotonic_s() + _POLL_S
         try:
-            self._read()
+            self._load_tokens()
         except OSError as error:
             raise SpecError(
                 f"cannot read the token file {error.filename} ({error.strerror})"
             ) from error
 
-    def rejection(self, said: bytes) -> TokenRejection | None:
+    def rejection_reason(self, said: bytes) -> TokenRejection | None:
         """Return the reason to reject a call with this token (b"" for none), or None to admit it."""
         now_s = self._clock.monotonic_s()
         with self._lock:
-            if now_s >= self._poll_s:
-                self._look(now_s)
-            pace = self._paces.get(_digest(said))
+            if now_s >= self._next_poll_s:
+                self._reload_if_changed(now_s)
+            pace = self._rate_limits.get(_digest(said))
             if pace is None:
                 return TokenRejection(
                     "the token is wrong" if said else "a token is required, but none was sent"
@@ -117,32 +117,34 @@ class Tokens:
             pace.due_s = due_s
             return None
 
-    def is_limited(self, said: bytes) -> bool:
+    def is_feedback_only(self, said: bytes) -> bool:
         """Return whether an admitted token may only send feedback. A revoked token gets the least access."""
-        return (self._paces.get(_digest(said)) or self._sources[-1]).feedback_only
+        return (self._rate_limits.get(_digest(said)) or self._sources[-1]).feedback_only
 
-    def _look(self, now_s: float) -> None:
-        self._poll_s = now_s + _POLL_S
+    def _reload_if_changed(self, now_s: float) -> None:
+        self._next_poll_s = now_s + _POLL_S
         try:
             if self._files.have_changed():
-                self._read()
+                self._load_tokens()
         except (OSError, SpecError) as error:
-            self._poll_s = now_s + _POLL_AGAIN_S
+            self._next_poll_s = now_s + _POLL_AGAIN_S
             logger.warning(
                 "cannot reload the token files, so the previous tokens stay in use: %s", error
             )
 
-    def _read(self) -> None:
+    def _load_tokens(self) -> None:
         contents = iter(self._files.read())
-        found: dict[bytes, _Pace] = {}
+        found: dict[bytes, _RateLimitState] = {}
         for source in self._sources:
-            texts = [source.text] if source.file is None else tokens_in(next(contents), source.file)
+            texts = (
+                [source.text] if source.file is None else read_tokens(next(contents), source.file)
+            )
             for text in texts:
                 digest = _digest((text or "").encode())
-                before = self._paces.get(digest)
+                before = self._rate_limits.get(digest)
                 due_s = before.due_s if before else 0.0
-                found[digest] = _Pace(source.calls_per_s, due_s, source.feedback_only)
-        self._paces = found
+                found[digest] = _RateLimitState(source.calls_per_s, due_s, source.feedback_only)
+        self._rate_limits = found
 
 
 class ClientToken:
@@ -156,10 +158,10 @@ class ClientToken:
         self._metadata: tuple[tuple[str, str], ...] = ()
         if isinstance(token, str):
             check_token(token, least=1)
-            self._metadata = credentials(token)
+            self._metadata = bearer_metadata(token)
         elif self._file is not None:
             try:
-                self._read(self._file)
+                self._load_token(self._file)
             except OSError as error:
                 raise SpecError(
                     f"cannot read the token file {self._file} ({error.strerror})"
@@ -172,7 +174,7 @@ class ClientToken:
             with self._lock:
                 try:
                     if self._watched.have_changed():
-                        self._read(self._file)
+                        self._load_token(self._file)
                 except (OSError, SpecError) as error:
                     logger.debug(
                         "cannot reload the token file, so the previous token stays in use: %s",
@@ -180,11 +182,11 @@ class ClientToken:
                     )
         return self._metadata
 
-    def _read(self, file: Path) -> None:
-        self._metadata = credentials(tokens_in(self._watched.read()[0], file)[0])
+    def _load_token(self, file: Path) -> None:
+        self._metadata = bearer_metadata(read_tokens(self._watched.read()[0], file)[0])
 
 
-def tokens_in(content: bytes, file: Path) -> list[str]:
+def read_tokens(content: bytes, file: Path) -> list[str]:
     """Parse a token file. Raises SpecError, which reveals no token, if it is empty or invalid."""
     found = [line.strip() for line in content.decode(errors="replace").splitlines()]
     found = [line for line in found if line]
@@ -216,7 +218,7 @@ def token_source(token: str | Path) -> TokenSource:
     return TokenSource(file=token) if isinstance(token, Path) else TokenSource(token)
 
 
-def first_of(sources: Sequence[TokenSource]) -> str | Path | None:
+def pick_internal_token(sources: Sequence[TokenSource]) -> str | Path | None:
     """Return the token with which a job calls its own services, preferring one without limits."""
     chosen = min(
         sources, key=lambda source: (source.feedback_only, bool(source.calls_per_s)), default=None

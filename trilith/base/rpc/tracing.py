@@ -47,7 +47,7 @@ def start_tracing(spec: TracingSection | None, job: str) -> None:
             "tracing needs OpenTelemetry; install Trilith with the 'tracing' extra"
         ) from error
     with _starting:
-        if provider() is not None:
+        if current_tracer_provider() is not None:
             return
         made = SdkProvider(
             sampler=ParentBasedTraceIdRatio(spec.share),
@@ -59,10 +59,10 @@ def start_tracing(spec: TracingSection | None, job: str) -> None:
 
 def flush_traces() -> None:
     """Export the finished spans now. A forked process must call this, because it runs no exit handlers."""
-    getattr(provider(), "force_flush", lambda _: None)(_FLUSH_MS)
+    getattr(current_tracer_provider(), "force_flush", lambda _: None)(_FLUSH_MS)
 
 
-def provider() -> TracerProvider | None:
+def current_tracer_provider() -> TracerProvider | None:
     """Return the program's OpenTelemetry tracer provider, or None if it has none."""
     api: Any = sys.modules.get("opentelemetry.trace")
     if api is None:
@@ -71,21 +71,21 @@ def provider() -> TracerProvider | None:
     return None if isinstance(found, api.ProxyTracerProvider) else found
 
 
-def traced(channel: grpc.Channel) -> grpc.Channel:
+def add_channel_tracing(channel: grpc.Channel) -> grpc.Channel:
     """Wrap a channel so that its calls are traced, or return it unchanged if tracing is off."""
-    found = provider()
+    found = current_tracer_provider()
     if found is None:
         return channel
     return grpc.intercept_channel(channel, _ClientTracing(found.get_tracer("trilith")))
 
 
-def server_tracing() -> list[grpc.ServerInterceptor]:
+def tracing_interceptors() -> list[grpc.ServerInterceptor]:
     """Return the tracing interceptors, if any, to put first in a server's interceptor list."""
-    found = provider()
+    found = current_tracer_provider()
     return [] if found is None else [_ServerTracing(found.get_tracer("trilith"))]
 
 
-class _Details(NamedTuple):
+class _CallDetails(NamedTuple):
     """The details of an outgoing gRPC call, with the fields of grpc.ClientCallDetails."""
 
     method: str
@@ -106,15 +106,17 @@ class _ClientTracing(grpc.UnaryUnaryClientInterceptor):
         from opentelemetry import propagate, trace
 
         details = client_call_details
-        if not _path(details.method).startswith(_OURS):
+        if not _method_path(details.method).startswith(_OURS):
             return continuation(details, request)
         span = self._tracer.start_span(
-            _path(details.method)[1:], kind=trace.SpanKind.CLIENT, attributes=_about(details.method)
+            _method_path(details.method)[1:],
+            kind=trace.SpanKind.CLIENT,
+            attributes=_span_attributes(details.method),
         )
         carrier: dict[str, str] = {}
         propagate.inject(carrier, trace.set_span_in_context(span))
         call = continuation(
-            _Details(
+            _CallDetails(
                 details.method,
                 details.timeout,
                 (*(details.metadata or ()), *carrier.items()),
@@ -124,7 +126,7 @@ class _ClientTracing(grpc.UnaryUnaryClientInterceptor):
             ),
             request,
         )
-        call.add_done_callback(lambda ended: _end(span, ended.code()))
+        call.add_done_callback(lambda ended: _end_span(span, ended.code()))
         return call
 
 
@@ -158,7 +160,7 @@ class _ServerTracing(grpc.ServerInterceptor):
             said = {key: value for key, value in metadata if isinstance(value, str)}
             parent = propagate.extract(said)
             span = self._tracer.start_span(
-                method[1:], parent, kind=trace.SpanKind.SERVER, attributes=_about(method)
+                method[1:], parent, kind=trace.SpanKind.SERVER, attributes=_span_attributes(method)
             )
             code = grpc.StatusCode.UNKNOWN
             try:
@@ -167,23 +169,23 @@ class _ServerTracing(grpc.ServerInterceptor):
                 code = grpc.StatusCode.OK
                 return found
             finally:
-                _end(span, context.code() or code)
+                _end_span(span, context.code() or code)
 
         return grpc.stream_unary_rpc_method_handler(
             traced_response, handler.request_deserializer, handler.response_serializer
         )
 
 
-def _path(method: str | bytes) -> str:
+def _method_path(method: str | bytes) -> str:
     return method.decode() if isinstance(method, bytes) else method
 
 
-def _about(method: str | bytes) -> dict[str, str]:
+def _span_attributes(method: str | bytes) -> dict[str, str]:
     """Return the attributes of a call, by OpenTelemetry's stable RPC conventions."""
-    return {"rpc.system.name": "grpc", "rpc.method": _path(method)[1:]}
+    return {"rpc.system.name": "grpc", "rpc.method": _method_path(method)[1:]}
 
 
-def _end(span: Span, code: Any) -> None:
+def _end_span(span: Span, code: Any) -> None:
     from opentelemetry.trace import StatusCode
 
     # On a server, gRPC returns the code as it was set, which may be an integer.

@@ -42,39 +42,39 @@ def is_repeated(field: Any) -> bool:
     return bool(field.is_repeated if is_new else field.label == field.LABEL_REPEATED)
 
 
-def decoded(kind: type[_Message], data: bytes) -> _Message:
+def parse_message(kind: type[_Message], data: bytes) -> _Message:
     """Parse a protobuf message. Raises DecodeError with the name of the invalid field."""
     try:
         return kind.FromString(data)
     except DecodeError as error:
         descriptor: Any = kind.DESCRIPTOR
-        raise DecodeError(broken_field(data, descriptor) or str(error)) from error
+        raise DecodeError(find_invalid_field(data, descriptor) or str(error)) from error
 
 
-def broken_field(data: bytes, kind: Descriptor) -> str | None:
+def find_invalid_field(data: bytes, kind: Descriptor) -> str | None:
     """Return the path and problem of the first invalid field, or None if the first 500 are valid."""
-    walk = _Walk(data)
+    walk = _WireWalker(data)
     try:
-        walk.message(0, len(data), kind)
+        walk.read_message(0, len(data), kind)
     except _BrokenError as error:
         return f"{'.'.join(walk.path) or 'its first field'}: {error}"
     return None
 
 
-class _Walk:
+class _WireWalker:
     """A walker over protobuf wire data. `path` is the path of the current field."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._left = _MOST_FIELDS
+        self._fields_left = _MOST_FIELDS
         self.path: list[str] = []
 
-    def message(self, at: int, end: int, kind: Descriptor) -> None:
+    def read_message(self, at: int, end: int, kind: Descriptor) -> None:
         """Read the fields of a message, data[at:end]. Raises _BrokenError."""
         counts: dict[int, int] = {}
-        while at < end and self._left:
-            self._left -= 1
-            tag, at = self._varint(at, end)
+        while at < end and self._fields_left:
+            self._fields_left -= 1
+            tag, at = self._read_varint(at, end)
             number, wire = tag >> 3, tag & 7
             field = kind.fields_by_number.get(number)
             name = f"field {number}" if field is None else field.name
@@ -84,15 +84,15 @@ class _Walk:
             self.path.append(name)
             if not number:
                 raise _BrokenError("invalid field number")
-            at = self._value(at, end, wire, field)
+            at = self._read_value(at, end, wire, field)
             self.path.pop()
 
-    def _value(self, at: int, end: int, wire: int, field: FieldDescriptor | None) -> int:
+    def _read_value(self, at: int, end: int, wire: int, field: FieldDescriptor | None) -> int:
         """Read a field's value, and return the offset of the next field."""
         if wire == _VARINT:
-            return self._varint(at, end)[1]
+            return self._read_varint(at, end)[1]
         if wire == _LENGTH:
-            size, at = self._varint(at, end)
+            size, at = self._read_varint(at, end)
         elif wire in _SIZES:
             size = _SIZES[wire]
         elif wire in (_GROUP, _GROUP_END):
@@ -103,13 +103,13 @@ class _Walk:
         if size > end - at:
             raise _BrokenError(f"the field declares {size} bytes, but only {end - at} are left")
         if wire == _LENGTH and field is not None:
-            self._content(at, at + size, field)
+            self._check_content(at, at + size, field)
         return at + size
 
-    def _content(self, at: int, end: int, field: FieldDescriptor) -> None:
+    def _check_content(self, at: int, end: int, field: FieldDescriptor) -> None:
         if field.type == FieldDescriptor.TYPE_MESSAGE:
             assert field.message_type is not None  # noqa: S101  # it is a message
-            self.message(at, end, field.message_type)
+            self.read_message(at, end, field.message_type)
         elif field.type == FieldDescriptor.TYPE_STRING:
             try:
                 self._data[at:end].decode()
@@ -123,7 +123,7 @@ class _Walk:
         elif _NO_VARINTS.search(self._data, at, end):
             raise _BrokenError("the field contains an unterminated varint")
 
-    def _varint(self, at: int, end: int) -> tuple[int, int]:
+    def _read_varint(self, at: int, end: int) -> tuple[int, int]:
         value = 0
         for shift in range(0, 7 * _LONGEST_VARINT, 7):
             if at >= end:

@@ -48,15 +48,15 @@ class WebServer(HttpServer):
         """Stop listening, and finish the responses in flight. Idempotent."""
         self.stop(_GRACE_S)
 
-    async def _handle(self, request: web.BaseRequest) -> web.Response:
-        connection = self._connections.of(request.protocol)
+    async def _handle_request(self, request: web.BaseRequest) -> web.Response:
+        connection = self._connections.connection_for(request.protocol)
         if connection is None:
             raise web.HTTPServiceUnavailable
-        connection.arrived()
+        connection.mark_request_received()
         try:
             return await asyncio.to_thread(self._app, request)
         finally:
-            connection.responded()
+            connection.record_response()
 
 
 def metrics_response(registry: CollectorRegistry, request: web.BaseRequest) -> web.Response:

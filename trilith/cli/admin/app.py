@@ -17,7 +17,7 @@ from trilith.cli.admin.operations import (
 )
 from trilith.cli.admin.snapshot import export, list_, prune, snapshot_app, verify
 from trilith.cli.admin.status import status, tables, top
-from trilith.cli.terminal.console_app import console_app, reflow
+from trilith.cli.terminal.console_app import make_console_app, reflow_help
 from trilith.cli.terminal.standard_streams import run_command
 
 _HELP = """Inspect and operate a running job, or its checkpoint store while no job is running.
@@ -33,7 +33,7 @@ Examples:
   ps-admin pause training
 """
 
-app = console_app("ps-admin", help_text=_HELP, exit_codes=EXIT_CODES)
+app = make_console_app("ps-admin", help_text=_HELP, exit_codes=EXIT_CODES)
 _STATUS, _OPERATIONS, _CHECKPOINTS = "Status", "Operations on a running job", "Checkpoints"
 for command in (status, top, tables):
     app.command(rich_help_panel=_STATUS)(command)
@@ -49,7 +49,7 @@ app.command("prune", rich_help_panel=_CHECKPOINTS)(prune)
 app.command("export", rich_help_panel=_CHECKPOINTS)(export)
 
 
-reflow(app)
+reflow_help(app)
 
 
 def main() -> None:

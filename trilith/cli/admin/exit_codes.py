@@ -48,7 +48,7 @@ class DamageFoundError(PsError, OperationalError):
 
 
 @contextmanager
-def exit_codes(*, as_json: bool) -> Iterator[None]:
+def exit_on_error(*, as_json: bool) -> Iterator[None]:
     """Catch a PsError, print its message to standard error, and exit with its code.
 
     With as_json, also print the error as JSON. Any other exception is a bug and exits with 1 and a traceback.
@@ -58,7 +58,7 @@ def exit_codes(*, as_json: bool) -> Iterator[None]:
     except DamageFoundError as error:
         raise typer.Exit(AdminExit.DAMAGED) from error
     except PsError as error:
-        fail(str(error), code_of(error), error, as_json=as_json, prefix="ps-admin: ")
+        fail(str(error), exit_code_for(error), error, as_json=as_json, prefix="ps-admin: ")
     except KeyboardInterrupt:
         typer.echo(
             "interrupted; if the operation has started, it continues in the job: see ps-admin status",
@@ -67,7 +67,7 @@ def exit_codes(*, as_json: bool) -> Iterator[None]:
         raise typer.Exit(AdminExit.INTERRUPTED) from None
 
 
-def code_of(error: PsError) -> AdminExit:
+def exit_code_for(error: PsError) -> AdminExit:
     from trilith.cluster.admin.errors import AdminRefusedError, AdminUnreachableError
 
     codes: tuple[tuple[tuple[type[PsError], ...], AdminExit], ...] = (

@@ -11,9 +11,9 @@ import typer
 from trilith.base import formatting
 from trilith.base.errors import SpecError
 from trilith.cli.admin.options import TableName, on_target
-from trilith.cli.admin.progress import progress
+from trilith.cli.admin.progress import show_progress
 from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
-from trilith.ps.stream import titles_of
+from trilith.ps.stream import display_names
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -85,18 +85,18 @@ def inspect_fid(
     """
     feature, _, value = fid.partition(":")
     if not value or not feature or feature.isdigit():
-        number, named = fid_of(fid), None
+        number, named = parse_fid(fid), None
     else:
         # Use a placeholder slot, in which an older job that ignores feature names finds nothing.
-        number, named = fid_of(f"{_LAST_SLOT}:{value}"), feature
-    job = session.running() if at is None else None
-    with progress("reading"):
+        number, named = parse_fid(f"{_LAST_SLOT}:{value}"), feature
+    job = session.running_job_client() if at is None else None
+    with show_progress("reading"):
         if job is not None:
             rows = job.inspect_fid(number, table, named)
         else:
             rows = session.store().inspect_fid(number, table, named, at=at)
-    response = {"rows": [row_object(row) for row in rows]}
-    session.show(response, lambda: _rows_rendered(rows))
+    response = {"rows": [row_to_json(row) for row in rows]}
+    session.show(response, lambda: _render_rows(rows))
 
 
 @inspect_app.command("slot")
@@ -126,15 +126,15 @@ def inspect_slot(
       ps-admin inspect slot 3 --heaviest
       ps-admin inspect slot 3 --at 1100 -t runs/clicks/store
     """
-    chosen = slot_in(slot)
-    job = session.running() if at is None else None
+    chosen = parse_slot(slot)
+    job = session.running_job_client() if at is None else None
     order: RowOrder = "weight" if heaviest else "seen"
-    with progress("reading the rows of the slot"):
+    with show_progress("reading the rows of the slot"):
         if job is not None:
             slots = job.inspect_slot(chosen, table, rows, order)
         else:
             slots = session.store().inspect_slot(chosen, table, rows, order, at=at)
-    session.show(slots_object(slots), lambda: slots_rendered(slots))
+    session.show(slots_to_json(slots), lambda: render_slots(slots))
 
 
 @on_target
@@ -148,12 +148,12 @@ def diff(session: Session, a: First, b: Second) -> None:
       ps-admin diff 1100 1200 -t runs/clicks/store
       ps-admin diff before-launch 1200 -t s3://models/clicks --json
     """
-    with progress("comparing") as step:
+    with show_progress("comparing") as step:
         report = session.store().diff(a, b, on_progress=step)
-    session.show(report, lambda: _diff_rendered(report))
+    session.show(report, lambda: _render_diff(report))
 
 
-def fid_of(text: str) -> int:
+def parse_fid(text: str) -> int:
     """Parse a feature ID given as an integer or as SLOT:VALUE. Raises SpecError."""
     if _FID.fullmatch(text) and int(text) <= _LAST_FID:
         return int(text)
@@ -167,12 +167,12 @@ def fid_of(text: str) -> int:
     if _INTEGER.fullmatch(value) and int(value) <= _LAST_IDENTITY:
         return slot << IDENTITY_BITS | int(value)
     # Imported late because it takes longer to load than the rest of the command.
-    from trilith.model.fids import fid
+    from trilith.model.fids import make_fid
 
-    return fid(slot, value)
+    return make_fid(slot, value)
 
 
-def slot_in(text: str) -> int | str:
+def parse_slot(text: str) -> int | str:
     """Parse a slot number, or return a feature name as is. Raises SpecError if out of range."""
     if not _NUMBER.fullmatch(text):
         return text
@@ -181,42 +181,44 @@ def slot_in(text: str) -> int | str:
     raise SpecError(f"slot {text} does not exist; slots are 0 to {_LAST_SLOT}")
 
 
-def row_object(row: InspectedRow) -> dict[str, Any]:
+def row_to_json(row: InspectedRow) -> dict[str, Any]:
     """Convert an embedding row to a JSON object, adding `identity`: the feature ID without its slot bits."""
     return {**asdict(row), "identity": row.fid & _LAST_IDENTITY}
 
 
-def slots_object(slots: Sequence[InspectedSlot]) -> dict[str, Any]:
+def slots_to_json(slots: Sequence[InspectedSlot]) -> dict[str, Any]:
     return {
         "slots": [
-            {**asdict(found), "examples": [row_object(row) for row in found.examples]}
+            {**asdict(found), "examples": [row_to_json(row) for row in found.examples]}
             for found in slots
         ]
     }
 
 
-def _rows_rendered(rows: Sequence[InspectedRow]) -> Any:
+def _render_rows(rows: Sequence[InspectedRow]) -> Any:
     from trilith.cli.admin import screen
 
     if not rows:
         return "no table has the slot of this feature ID"
-    table = screen.table_of(
+    table = screen.make_table(
         "table", "fid", "present", "shard", "last seen", "expires", "counted", "weights", "state",
         text=("table", "weights", "state"), times=("last seen", "expires"),
     )  # fmt: skip
     for row in rows:
         table.add_row(
             row.table,
-            screen.id_of(row),
+            screen.format_row_id(row),
             "row" if row.present else "no row",
             str(row.shard),
             _instant(row.last_seen_s),
             _instant(row.expires_s),
-            formatting.number(row.occurrences),
-            _floats(row.weights),
-            _floats(row.state),
+            formatting.format_number(row.occurrences),
+            _format_floats(row.weights),
+            _format_floats(row.state),
         )
-    counted = {row.fid: f"{screen.id_of(row)}: {row.counted}" for row in rows if row.counted}
+    counted = {
+        row.fid: f"{screen.format_row_id(row)}: {row.counted}" for row in rows if row.counted
+    }
     if not counted:
         return table
     from rich.console import Group
@@ -226,16 +228,16 @@ def _rows_rendered(rows: Sequence[InspectedRow]) -> Any:
 
 
 def _instant(at_s: int | None) -> str:
-    return formatting.instant(None if at_s is None else at_s * 1_000_000)
+    return formatting.format_timestamp(None if at_s is None else at_s * 1_000_000)
 
 
-def _floats(values: Sequence[float]) -> str:
+def _format_floats(values: Sequence[float]) -> str:
     shown = " ".join(f"{value:.4g}" for value in values[:_WEIGHTS_SHOWN])
     left = len(values) - _WEIGHTS_SHOWN
     return f"{shown} and {left} more" if left > 0 else shown
 
 
-def slots_rendered(slots: Sequence[InspectedSlot]) -> Any:
+def render_slots(slots: Sequence[InspectedSlot]) -> Any:
     from rich.console import Group
     from rich.text import Text
 
@@ -251,22 +253,22 @@ def slots_rendered(slots: Sequence[InspectedSlot]) -> Any:
             )
         )
         if slot.examples:
-            parts.append(_rows_rendered(slot.examples))
+            parts.append(_render_rows(slot.examples))
     return Group(*parts)
 
 
-def _diff_rendered(report: CheckpointDiff) -> Any:
+def _render_diff(report: CheckpointDiff) -> Any:
     from rich.console import Group
     from rich.text import Text
 
     from trilith.cli.admin import screen
 
     title = Text(f"epoch {report.before_epoch} to {report.after_epoch}", "bold").append(
-        f"  event time {formatting.instant(report.event_ts_us_before)} to "
-        f"{formatting.instant(report.event_ts_us_after)}",
+        f"  event time {formatting.format_timestamp(report.event_ts_us_before)} to "
+        f"{formatting.format_timestamp(report.event_ts_us_after)}",
         "not bold",
     )
-    tables = screen.table_of(
+    tables = screen.make_table(
         "table", "rows before", "after", "added", "removed", "changed", "largest change", "of fid",
         text=("table",),
     )  # fmt: skip
@@ -274,25 +276,27 @@ def _diff_rendered(report: CheckpointDiff) -> Any:
         tables.add_row(
             table.table,
             *map(
-                formatting.number,
+                formatting.format_number,
                 (table.rows_before, table.rows_after, table.added, table.removed, table.changed),
             ),
-            formatting.number(table.largest_change, 6),
-            formatting.UNKNOWN if table.largest_fid is None else screen.fid(table.largest_fid),
+            formatting.format_number(table.largest_change, 6),
+            formatting.UNKNOWN
+            if table.largest_fid is None
+            else screen.format_fid(table.largest_fid),
         )
     parts: list[Any] = [title, tables]
     if report.dense:
-        dense = screen.table_of(
+        dense = screen.make_table(
             "dense variable", "difference", "largest change", text=("dense variable", "difference")
         )
         for variable in report.dense:
-            change = formatting.number(variable.largest_change, 6)
+            change = formatting.format_number(variable.largest_change, 6)
             dense.add_row(variable.variable, variable.how, change)
         parts.append(dense)
     if report.positions:
-        moved = screen.table_of("partition", "before", "after", text=("partition",))
-        for partition, name in titles_of(report.positions).items():
+        moved = screen.make_table("partition", "before", "after", text=("partition",))
+        for partition, name in display_names(report.positions).items():
             before, after = report.positions[partition]
-            moved.add_row(name, formatting.number(before), formatting.number(after))
+            moved.add_row(name, formatting.format_number(before), formatting.format_number(after))
         parts.append(moved)
     return Group(*parts)

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, TypeVar
 
 import typer
 
-from trilith.base.background import in_background
+from trilith.base.background import run_in_background
 from trilith.base.errors import PsError
 from trilith.cli.admin.confirmation import is_interactive
 from trilith.cli.admin.exit_codes import AdminExit
-from trilith.cli.admin.progress import progress
+from trilith.cli.admin.progress import show_progress
 from trilith.cluster.admin.errors import AdminTimeoutError
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ _POLL_S = 0.5
 _CALL_TIMEOUT_S = 1.0
 
 
-def operate(job: AdminClient, name: str, what: str, do: Callable[[], T]) -> T:
+def run_operation(job: AdminClient, name: str, what: str, do: Callable[[], T]) -> T:
     """Run an admin operation on a job, and show its progress until it finishes.
 
     Ctrl-C offers to cancel the operation. If the user leaves it running, the command exits with 130. `name`
@@ -40,17 +40,17 @@ def operate(job: AdminClient, name: str, what: str, do: Callable[[], T]) -> T:
         try:
             if not has_begun:
                 has_begun = True
-                in_background(do, "operation", call)
-            with progress(what) as step:
+                run_in_background(do, "operation", call)
+            with show_progress(what) as step:
                 while wait([call], _POLL_S).not_done:
-                    _poll(job, name, what, step)
+                    _poll_progress(job, name, what, step)
             return call.result()
         except KeyboardInterrupt:
-            if not _is_cancelled(job, name):
+            if not _prompt_to_cancel(job, name):
                 raise typer.Exit(AdminExit.INTERRUPTED) from None
 
 
-def _poll(job: AdminClient, name: str, what: str, step: ProgressText) -> None:
+def _poll_progress(job: AdminClient, name: str, what: str, step: ProgressText) -> None:
     try:
         found = [
             operation
@@ -66,7 +66,7 @@ def _poll(job: AdminClient, name: str, what: str, step: ProgressText) -> None:
     step(f"{what}: waiting for {waits_for}" if waits_for else what)
 
 
-def _is_cancelled(job: AdminClient, name: str) -> bool:
+def _prompt_to_cancel(job: AdminClient, name: str) -> bool:
     """Ask the user whether to cancel an operation. Return True if the caller should wait for its result."""
     left = (
         f"{name} is still running: see ps-admin status; to cancel it, run ps-admin cancel "
@@ -74,7 +74,7 @@ def _is_cancelled(job: AdminClient, name: str) -> bool:
     )
     try:
         if is_interactive() and typer.confirm(f"\nCancel {name}? (no: leave it running)", err=True):
-            with progress("cancelling"):
+            with show_progress("cancelling"):
                 job.cancel(name)
             return True
     except (typer.Abort, KeyboardInterrupt):

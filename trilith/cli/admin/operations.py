@@ -12,9 +12,9 @@ import typer
 from trilith.base.errors import SpecError
 from trilith.cli.admin.confirmation import is_interactive, run_confirmed
 from trilith.cli.admin.exit_codes import NoRunningJobError
-from trilith.cli.admin.long_operations import operate
-from trilith.cli.admin.options import DryRun, Yes, on_target, skips_of
-from trilith.cli.admin.progress import progress
+from trilith.cli.admin.long_operations import run_operation
+from trilith.cli.admin.options import DryRun, Yes, on_target, parse_skips
+from trilith.cli.admin.progress import show_progress
 from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
 from trilith.cluster.admin import operation_names
 
@@ -91,7 +91,7 @@ def rollback(
     """
     if not skip and not skip_time:
         raise SpecError("there is nothing to skip; pass --skip or --skip-time, or use restore")
-    _roll_back(session, which, skips_of(skip or (), skip_time or ()), yes=yes, dry_run=dry_run)
+    _roll_back(session, which, parse_skips(skip or (), skip_time or ()), yes=yes, dry_run=dry_run)
 
 
 @on_target
@@ -108,37 +108,37 @@ def restore(
       ps-admin restore 1100 --dry-run
       ps-admin restore before-launch --yes
     """
-    if session.running() is None:
+    if session.running_job_client() is None:
         epoch = which if which.isdigit() else session.store().manifest(which).at.epoch
         raise NoRunningJobError(
-            f"{session.store().why_unreachable()}, or trilith train JOB.yaml --from {epoch} to "
+            f"{session.store().unreachable_reason()}, or trilith train JOB.yaml --from {epoch} to "
             "start it from this checkpoint"
         )
     _roll_back(session, which, {}, yes=yes, dry_run=dry_run)
 
 
 def _roll_back(session: Session, which: str, skips: Skips, *, yes: bool, dry_run: bool) -> None:
-    job = session.job()
-    epoch = _epoch_of(job, which)
+    job = session.job_client()
+    epoch = _resolve_epoch(job, which)
 
-    def change(is_dry_run: bool) -> RollbackReport:
+    def apply_rollback(is_dry_run: bool) -> RollbackReport:
         if is_dry_run:
-            with progress("comparing"):
+            with show_progress("comparing"):
                 return job.rollback(epoch, skips, dry_run=True)
-        return operate(
+        return run_operation(
             job,
             operation_names.rollback(epoch, skips),
             f"rolling back to epoch {epoch}",
             lambda: job.rollback(epoch, skips, dry_run=False),
         )
 
-    run_confirmed(session, change, _rollback_text, "Roll back?", yes=yes, dry_run=dry_run)
+    run_confirmed(session, apply_rollback, _rollback_text, "Roll back?", yes=yes, dry_run=dry_run)
 
 
-def _epoch_of(job: AdminClient, which: str) -> int:
+def _resolve_epoch(job: AdminClient, which: str) -> int:
     if _EPOCH.fullmatch(which):
         return int(which)
-    with progress("looking for the snapshot"):
+    with show_progress("looking for the snapshot"):
         checkpoints = job.checkpoints()
     # A checkpoint may have several names.
     epochs = {
@@ -173,20 +173,20 @@ def reshard(
       ps-admin reshard --shards 4 -t 127.0.0.1:8600 --dry-run
       ps-admin reshard --shards 3 -t runs/clicks/store --yes
     """
-    job = session.running()
+    job = session.running_job_client()
 
-    def change(is_dry_run: bool) -> ReshardReport:
+    def apply_reshard(is_dry_run: bool) -> ReshardReport:
         what = f"resharding to {shards} shards"
         if job is not None and not is_dry_run:
             name = operation_names.reshard(shards)
-            return operate(job, name, what, lambda: job.reshard(shards, dry_run=False))
-        with progress(what) as step:
+            return run_operation(job, name, what, lambda: job.reshard(shards, dry_run=False))
+        with show_progress(what) as step:
             if job is not None:
                 return job.reshard(shards, dry_run=True)
             return session.store().reshard(shards, dry_run=is_dry_run, on_progress=step)
 
     question = "Pause training to reshard?" if job is not None else "Reshard the store?"
-    run_confirmed(session, change, _reshard_text, question, yes=yes, dry_run=dry_run)
+    run_confirmed(session, apply_reshard, _reshard_text, question, yes=yes, dry_run=dry_run)
 
 
 @on_target
@@ -206,9 +206,9 @@ def scale(
     """
     if workers is None and replicas is None:
         raise SpecError("there is nothing to change; pass --workers, --replicas or both")
-    job = session.job()
+    job = session.job_client()
     change = partial(job.scale, workers=workers, replicas=replicas)
-    done = operate(job, operation_names.SCALE, "scaling", change)
+    done = run_operation(job, operation_names.SCALE, "scaling", change)
     session.show(done, lambda: str(done))
 
 
@@ -229,9 +229,9 @@ def failover(
       ps-admin failover 1
       ps-admin failover 1 -t 127.0.0.1:8600 --json
     """
-    job = session.job()
+    job = session.job_client()
     name = operation_names.failover(shard)
-    done = operate(job, name, f"replacing shard {shard}", lambda: job.failover(shard))
+    done = run_operation(job, name, f"replacing shard {shard}", lambda: job.failover(shard))
     session.show(done, lambda: _failover_text(done))
 
 
@@ -248,8 +248,8 @@ def pause(session: Session, what: ActivityArgument) -> None:
       ps-admin pause publishing -t runs/clicks/store
     """
     name: Pausable = what.value
-    job = session.job()
-    with progress(f"pausing {name}"):
+    job = session.job_client()
+    with show_progress(f"pausing {name}"):
         job.pause(name)
     session.show(
         {"paused": name}, lambda: f"{name} is paused; to continue, run ps-admin resume {name}"
@@ -268,8 +268,8 @@ def resume(session: Session, what: ActivityArgument) -> None:
       ps-admin resume publishing
     """
     name: Pausable = what.value
-    job = session.job()
-    with progress(f"resuming {name}"):
+    job = session.job_client()
+    with show_progress(f"resuming {name}"):
         job.resume(name)
     session.show({"resumed": name}, lambda: f"{name} resumed")
 
@@ -287,18 +287,18 @@ def expire(session: Session, yes: Yes = False, dry_run: DryRun = False) -> None:
       ps-admin expire --dry-run
       ps-admin expire --yes --json | jq '.rows_expired.users'
     """
-    running = session.running() if dry_run else session.job()
+    running = session.running_job_client() if dry_run else session.job_client()
 
-    def change(is_dry_run: bool) -> dict[str, Any]:
+    def apply_expiry(is_dry_run: bool) -> dict[str, Any]:
         if running is not None and not is_dry_run:
-            freed = operate(running, operation_names.EXPIRE, "expiring", running.expire)
+            freed = run_operation(running, operation_names.EXPIRE, "expiring", running.expire)
             return {"rows_expired": dict(freed)}  # for compatibility, without a dry_run member
-        with progress("counting expired rows"):
+        with show_progress("counting expired rows"):
             rows = running.expire(dry_run=True) if running else session.store().count_expired()
         return {"dry_run": True, "rows_expired": dict(rows)}
 
     asks = not yes and is_interactive()
-    run_confirmed(session, change, _expire_text, "Free them?", yes=not asks, dry_run=dry_run)
+    run_confirmed(session, apply_expiry, _expire_text, "Free them?", yes=not asks, dry_run=dry_run)
 
 
 @on_target
@@ -320,8 +320,8 @@ def cancel(
       ps-admin cancel
       ps-admin cancel 'reshard to 3' -t 127.0.0.1:8600
     """
-    job = session.job()
-    with progress("cancelling"):
+    job = session.job_client()
+    with show_progress("cancelling"):
         cancelled = job.cancel(operation)
     session.show(
         {"cancelled": cancelled.name}, lambda: f"{cancelled.name} is cancelled; nothing was changed"
@@ -340,18 +340,19 @@ def _rollback_text(report: RollbackReport) -> str:
 
     would = "would go" if report.dry_run else "went"
     skips, again = (
-        screen.skips(ranges, report.positions) for ranges in (report.skips, report.learned_again)
+        screen.format_skips(ranges, report.positions)
+        for ranges in (report.skips, report.learned_again)
     )
     lines = [
         f"{would} back from epoch {report.from_epoch} to {report.to_epoch}",
         f"  replicas: {report.rows_changed:,} rows to change, {report.rows_removed:,} to remove",
-        f"  stream: replayed from {screen.positions(report.positions)}",
+        f"  stream: replayed from {screen.format_positions(report.positions)}",
         f"  skipped: {skips or 'nothing'}",
         *([f"  no longer skipped: {again}"] if again else []),
         f"  continues as epoch {report.epoch}, generation {report.generation}",
     ]
     if not report.dry_run:
-        lines.append(f"  training was stopped for {formatting.seconds(report.seconds)}")
+        lines.append(f"  training was stopped for {formatting.format_seconds(report.seconds)}")
     return "\n".join(lines)
 
 
@@ -359,7 +360,7 @@ def _reshard_text(report: ReshardReport) -> str:
     from trilith.base import formatting
 
     would = "would go" if report.dry_run else "went"
-    took = "" if report.dry_run else f", in {formatting.seconds(report.seconds)}"
+    took = "" if report.dry_run else f", in {formatting.format_seconds(report.seconds)}"
     return (
         f"{would} from {report.shards_before} to {report.shards_after} shards with {report.rows:,} "
         f"rows{took}; continues as epoch {report.epoch}, generation {report.generation}"
@@ -374,6 +375,6 @@ def _failover_text(report: FailoverReport) -> str:
     source = "its standby" if report.source == "standby" else "its state in the store"
     return (
         f"shard {report.shard} was replaced by {source}, at epoch {report.epoch}, generation "
-        f"{report.generation}, in {formatting.seconds(report.seconds)}; the stream is replayed from "
-        f"{screen.positions(report.positions)}"
+        f"{report.generation}, in {formatting.format_seconds(report.seconds)}; the stream is replayed from "
+        f"{screen.format_positions(report.positions)}"
     )

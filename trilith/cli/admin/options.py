@@ -12,10 +12,10 @@ import typer
 
 from trilith.base.errors import SpecError
 from trilith.base.units import parse_duration, parse_size, timestamp_us
-from trilith.cli.admin.exit_codes import exit_codes
+from trilith.cli.admin.exit_codes import exit_on_error
 from trilith.cli.admin.session import Session
-from trilith.cli.terminal.access_options import OPTIONS, Access, with_parameters
-from trilith.ingest.stream.offset_ranges import union
+from trilith.cli.terminal.access_options import OPTIONS, AccessOptions, with_parameters
+from trilith.ingest.stream.offset_ranges import union_ranges
 from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:
@@ -71,7 +71,8 @@ _SKIP = re.compile(r"(?P<partition>.+):(?P<begin>\d+)-(?P<end>\d+)")
 
 
 def on_target(
-    function: Callable[..., None], codes: Callable[..., AbstractContextManager[None]] = exit_codes
+    function: Callable[..., None],
+    codes: Callable[..., AbstractContextManager[None]] = exit_on_error,
 ) -> Callable[..., None]:
     """Turn a function that takes a Session into a command with the common options and exit codes.
 
@@ -81,7 +82,7 @@ def on_target(
     @wraps(function)
     def command(**given: Any) -> None:
         common: dict[str, Any] = {name: given.pop(name) for name in _COMMON}
-        access = Access("admin", **{name: common.pop(name) for name in OPTIONS})
+        access = AccessOptions("admin", **{name: common.pop(name) for name in OPTIONS})
         with codes(as_json=common["as_json"]), Session(access=access, **common) as session:
             function(session, **given)
 
@@ -89,7 +90,7 @@ def on_target(
     return with_parameters(command, own, _COMMON, _ABSENT)
 
 
-def size_of(text: str) -> int:
+def parse_size_option(text: str) -> int:
     """Parse a size such as 20GiB, 500MB or a plain number into bytes. Raises typer.BadParameter."""
     try:
         return int(text) if _is_number(text) else parse_size(text)
@@ -97,7 +98,7 @@ def size_of(text: str) -> int:
         raise typer.BadParameter(f"{error}, or a number of bytes") from None
 
 
-def seconds_of(text: str) -> float:
+def parse_seconds(text: str) -> float:
     """Parse a duration such as 1h30m or a plain number into seconds. Raises typer.BadParameter."""
     try:
         return float(text) if _is_number(text.replace(".", "", 1)) else parse_duration(text)
@@ -105,9 +106,9 @@ def seconds_of(text: str) -> float:
         raise typer.BadParameter(f"{error}, or a number of seconds") from None
 
 
-def skips_of(texts: Sequence[str], times: Sequence[str] = ()) -> Skips:
+def parse_skips(texts: Sequence[str], times: Sequence[str] = ()) -> Skips:
     """Parse the values of --skip and --skip-time into sorted, merged ranges. Raises SpecError."""
-    found: list[Skips] = [{EVENT_TIME: (_time_range(text),)} for text in times]
+    found: list[Skips] = [{EVENT_TIME: (_parse_time_range(text),)} for text in times]
     for text in texts:
         match = _SKIP.fullmatch(text)
         if match is None:
@@ -118,10 +119,10 @@ def skips_of(texts: Sequence[str], times: Sequence[str] = ()) -> Skips:
         if begin >= end:
             raise SpecError(f"--skip {text!r} is empty; END must be after BEGIN")
         found.append({match["partition"]: ((begin, end),)})
-    return union(*found)
+    return union_ranges(*found)
 
 
-def _time_range(text: str) -> tuple[int, int]:
+def _parse_time_range(text: str) -> tuple[int, int]:
     try:
         begin, end = (timestamp_us(datetime.fromisoformat(part)) for part in text.split("/"))
     except ValueError:

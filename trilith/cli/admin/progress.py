@@ -27,12 +27,12 @@ class ProgressText:
         self.what = what
 
 
-# The text of the outermost progress() call. A process runs only one command.
+# The text of the outermost show_progress() call. A process runs only one command.
 _current: list[ProgressText] = []
 
 
 @contextmanager
-def progress(what: str) -> Iterator[ProgressText]:
+def show_progress(what: str) -> Iterator[ProgressText]:
     """Show a progress text and the elapsed time, on one updating line or as log lines.
 
     A nested call temporarily replaces the text of the outermost call.
@@ -46,7 +46,9 @@ def progress(what: str) -> Iterator[ProgressText]:
             outer.what = before
         return
     step, done = ProgressText(what), threading.Event()
-    printer = threading.Thread(target=_print, args=(step, done), name="progress", daemon=True)
+    printer = threading.Thread(
+        target=_print_progress, args=(step, done), name="progress", daemon=True
+    )
     try:
         printer.start()  # it waits for the thread, so Ctrl-C can interrupt it
         _current.append(step)
@@ -58,7 +60,7 @@ def progress(what: str) -> Iterator[ProgressText]:
             printer.join()
 
 
-def _print(step: ProgressText, done: threading.Event) -> None:
+def _print_progress(step: ProgressText, done: threading.Event) -> None:
     clock, is_screen = SystemClock(), sys.stderr.isatty()
     began_s = clock.monotonic_s()
     wait_s, longest = _QUIET_S, 0

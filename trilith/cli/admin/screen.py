@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from trilith.base.formatting import UNKNOWN, instant, span
-from trilith.ingest.stream.offset_ranges import as_text
-from trilith.ps.stream import title_of, titles_of
+from trilith.base.formatting import UNKNOWN, format_elapsed, format_timestamp
+from trilith.ingest.stream.offset_ranges import format_ranges
+from trilith.ps.stream import display_name, display_names
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -25,7 +25,7 @@ _PARTITIONS_SHOWN = 3
 _DATE_COLUMNS = 10
 
 
-def table_of(*headings: str, text: Collection[str] = (), times: Collection[str] = ()) -> Table:
+def make_table(*headings: str, text: Collection[str] = (), times: Collection[str] = ()) -> Table:
     """Create a table whose `text` and `times` columns may wrap. Other columns are numeric."""
     table = Table(box=SIMPLE_HEAD, padding=(0, 1, 0, 0), pad_edge=False)
     for heading in headings:
@@ -40,43 +40,43 @@ def table_of(*headings: str, text: Collection[str] = (), times: Collection[str] 
     return table
 
 
-def fid(value: int) -> str:
+def format_fid(value: int) -> str:
     return f"{value >> 48}:{value & ((1 << 48) - 1)}"
 
 
-def id_of(row: InspectedRow) -> str:
+def format_row_id(row: InspectedRow) -> str:
     """Format a row's feature ID, followed by its original name if that is stored."""
-    return fid(row.fid) if row.name is None else f"{fid(row.fid)} {row.name}"
+    return format_fid(row.fid) if row.name is None else f"{format_fid(row.fid)} {row.name}"
 
 
-def positions(found: Mapping[str, int]) -> str:
+def format_positions(found: Mapping[str, int]) -> str:
     """Format the stream offset of each partition on one line, or only the total if there are many partitions."""
     if len(found) > _PARTITIONS_SHOWN:
         return f"{sum(found.values()):,} records of {len(found):,} partitions"
-    titles = titles_of(found)
+    titles = display_names(found)
     # Partition "1" of a log is stored before the log's first partition, but is shown after it.
-    names = sorted(found, key=lambda name: titles[name] != title_of(name))
+    names = sorted(found, key=lambda name: titles[name] != display_name(name))
     return ", ".join(f"{titles[name]} at {found[name]:,}" for name in names) or UNKNOWN
 
 
-def skips(found: Skips, partitions: Collection[str]) -> str:
+def format_skips(found: Skips, partitions: Collection[str]) -> str:
     """Format skipped ranges on one line. `partitions` are the stream's, which determine the display names."""
-    return as_text(found, titles_of([*found, *partitions]))
+    return format_ranges(found, display_names([*found, *partitions]))
 
 
-def share_text(share: float) -> str:
+def format_percentage(share: float) -> str:
     return f"{share:.4g}" if 0 < share < 0.0001 else f"{100 * share:.4g} %"
 
 
-def trainer_text(trainer: Trainer | None) -> str:
+def describe_trainer(trainer: Trainer | None) -> str:
     """Describe the job that trains a model: its name, host and liveness."""
     if trainer is None:
         return UNKNOWN
     where = f"{trainer.job}, pid {trainer.pid} on {trainer.host}" if trainer.pid else trainer.job
-    silent = f" for {span(trainer.silent_s or 0.0)}"
+    silent = f" for {format_elapsed(trainer.silent_s or 0.0)}"
     ended = ": has ended"
     if trainer.ended_us is not None:
-        ended = f": ended at {instant(trainer.ended_us)}"
+        ended = f": ended at {format_timestamp(trainer.ended_us)}"
     said = {
         "alive": "",
         "silent": f": no heartbeat{silent}",

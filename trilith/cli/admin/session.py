@@ -15,17 +15,17 @@ import typer
 
 from trilith.base.clock import SystemClock
 from trilith.base.errors import NoStoreError, SpecError
-from trilith.base.redaction import HIDDEN, printable_url
+from trilith.base.redaction import HIDDEN, redact_url
 from trilith.base.rpc.addresses import is_host_port
 from trilith.cli.admin.exit_codes import NoRunningJobError
-from trilith.cli.admin.progress import progress
+from trilith.cli.admin.progress import show_progress
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rich.console import RenderableType
 
-    from trilith.cli.terminal.access_options import Access
+    from trilith.cli.terminal.access_options import AccessOptions
     from trilith.cluster.admin.client import AdminClient
     from trilith.cluster.admin.offline import OfflineStore
 
@@ -43,7 +43,7 @@ class Session:
     """
 
     target: str
-    access: Access
+    access: AccessOptions
     timeout_s: float | None = None
     as_json: bool = False
     _stack: ExitStack = field(default_factory=ExitStack, repr=False)
@@ -62,7 +62,7 @@ class Session:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def running(self) -> AdminClient | None:
+    def running_job_client(self) -> AdminClient | None:
         """Return a client for the running job, or None if the target is a store without a running job.
 
         If the cluster is replacing the job's coordinator, this waits for the replacement.
@@ -71,8 +71,8 @@ class Session:
             self._is_job_known = True
             address: str | None = self.target
             if not is_host_port(self.target):
-                with progress(f"looking for the job of {printable_url(self.target)}") as step:
-                    self._await_succession(step)
+                with show_progress(f"looking for the job of {redact_url(self.target)}") as step:
+                    self._wait_for_new_coordinator(step)
                     address = self.store().admin_address()
             if address is not None:
                 from trilith.cluster.admin.client import AdminClient
@@ -82,20 +82,22 @@ class Session:
                 self._client = self._stack.enter_context(client)
         return self._client
 
-    def _await_succession(self, tell: Callable[[str], None]) -> None:
+    def _wait_for_new_coordinator(self, tell: Callable[[str], None]) -> None:
         """Wait for a limited time while the cluster replaces the job's coordinator."""
         clock, longest_s = SystemClock(), min(self.timeout_s or _SUCCESSION_S, _SUCCESSION_S)
         until_s = clock.monotonic_s() + longest_s
-        while (change := self.store().succession()) is not None and clock.monotonic_s() < until_s:
+        while (
+            change := self.store().restart_message()
+        ) is not None and clock.monotonic_s() < until_s:
             tell(change)
             threading.Event().wait(_AGAIN_S)
 
-    def job(self) -> AdminClient:
+    def job_client(self) -> AdminClient:
         """Return a client for the running job. Raises NoRunningJobError."""
-        client = self.running()
+        client = self.running_job_client()
         if client is None:
-            with progress(f"looking for the last job of {printable_url(self.target)}"):
-                why = self.store().why_unreachable()
+            with show_progress(f"looking for the last job of {redact_url(self.target)}"):
+                why = self.store().unreachable_reason()
             raise NoRunningJobError(why)
         return client
 
@@ -105,22 +107,22 @@ class Session:
             from trilith.cluster.admin.offline import OfflineStore
 
             url = self._store_url()
-            with progress(f"opening {printable_url(url)}"):
-                self._store = OfflineStore.at(url, deadline_s=self.timeout_s)
+            with show_progress(f"opening {redact_url(url)}"):
+                self._store = OfflineStore.open(url, deadline_s=self.timeout_s)
         return self._store
 
     def show(self, response: Any, render: Callable[[], RenderableType]) -> None:
         """Print a result as JSON (with NaN and infinity as null) or in human-readable form."""
         if self.as_json:
-            typer.echo(json.dumps(_plain(response), allow_nan=False))
+            typer.echo(json.dumps(_to_json_value(response), allow_nan=False))
             return
         picture = render()
         if isinstance(picture, str):
             typer.echo(picture)
             return
-        from trilith.cli.terminal.console import console
+        from trilith.cli.terminal.console import make_console
 
-        console().print(picture)
+        make_console().print(picture)
 
     def notify(self, message: str) -> None:
         typer.echo(message, err=True)
@@ -128,7 +130,7 @@ class Session:
     def _store_url(self) -> str:
         if not is_host_port(self.target):
             return self.target
-        status = self.job().status()
+        status = self.job_client().status()
         if status.store is None:
             raise NoStoreError("this command")
         url = status.store.url
@@ -144,13 +146,13 @@ class Session:
         return url
 
 
-def _plain(response: Any) -> Any:
+def _to_json_value(response: Any) -> Any:
     if is_dataclass(response) and not isinstance(response, type):
-        return _plain(asdict(response))
+        return _to_json_value(asdict(response))
     if isinstance(response, dict):
-        return {key: _plain(value) for key, value in response.items()}
+        return {key: _to_json_value(value) for key, value in response.items()}
     if isinstance(response, (list, tuple)):
-        return [_plain(value) for value in response]
+        return [_to_json_value(value) for value in response]
     if isinstance(response, float) and not isfinite(response):
         return None
     return response

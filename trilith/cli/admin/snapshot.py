@@ -15,9 +15,9 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cli.admin.confirmation import run_confirmed
 from trilith.cli.admin.exit_codes import DamageFoundError
-from trilith.cli.admin.long_operations import operate
-from trilith.cli.admin.options import DryRun, Yes, on_target, seconds_of, size_of
-from trilith.cli.admin.progress import progress
+from trilith.cli.admin.long_operations import run_operation
+from trilith.cli.admin.options import DryRun, Yes, on_target, parse_seconds, parse_size_option
+from trilith.cli.admin.progress import show_progress
 from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
 from trilith.cluster.admin import operation_names
 
@@ -76,15 +76,17 @@ def create(
       ps-admin snapshot create before-launch
       ps-admin snapshot create -t runs/clicks/store --json
     """
-    job = session.running() if which is None else None
+    job = session.running_job_client() if which is None else None
     now = datetime.fromtimestamp(SystemClock().now_us() / 1e6, UTC)
     snapshot = name if name is not None else now.strftime("at-%Y%m%dT%H%M%SZ")
     if job is None:
-        with progress("making a checkpoint"):
+        with show_progress("making a checkpoint"):
             checkpoint = session.store().create_snapshot(snapshot, which)
     else:
         make = partial(job.create_snapshot, snapshot)
-        checkpoint = operate(job, operation_names.snapshot(snapshot), "making a checkpoint", make)
+        checkpoint = run_operation(
+            job, operation_names.snapshot(snapshot), "making a checkpoint", make
+        )
     session.show(checkpoint, lambda: _snapshot_text(snapshot, checkpoint))
 
 
@@ -99,10 +101,10 @@ def list_(session: Session) -> None:
       ps-admin snapshot list -t s3://models/clicks
       ps-admin snapshot list -t runs/clicks/store --json | jq '.checkpoints[-1].epoch'
     """
-    job = session.running()
-    with progress("listing"):
+    job = session.running_job_client()
+    with show_progress("listing"):
         found = job.checkpoints() if job is not None else session.store().checkpoints()
-    session.show({"checkpoints": found}, lambda: _checkpoints_rendered(found))
+    session.show({"checkpoints": found}, lambda: _render_checkpoints(found))
 
 
 @snapshot_app.command("verify")
@@ -128,7 +130,7 @@ def verify(
       ps-admin snapshot verify before-launch -t s3://models/clicks
       ps-admin snapshot verify -t runs/clicks/store --json | jq .damaged
     """
-    with progress("verifying") as step:
+    with show_progress("verifying") as step:
         report = session.store().verify(which, on_progress=step)
     session.show(report, lambda: _verify_text(report))
     if report.damaged or not all(found.restorable for found in report.checkpoints):
@@ -147,7 +149,7 @@ def prune(
         float | None,
         typer.Option(
             "--keep-age",
-            parser=seconds_of,
+            parser=parse_seconds,
             metavar="TIME",
             help="Keep checkpoints up to this age, such as 90s, 1h or 7d.",
         ),
@@ -156,7 +158,7 @@ def prune(
         int | None,
         typer.Option(
             "--keep-bytes",
-            parser=size_of,
+            parser=parse_size_option,
             metavar="SIZE",
             help="Keep the newest checkpoints up to this total size, such as 20GiB or 500MB.",
         ),
@@ -177,15 +179,15 @@ def prune(
     """
     limits = (keep_checkpoints, keep_age_s, keep_bytes)
 
-    def change(is_dry_run: bool) -> PruneReport:
-        job = session.running()
+    def apply_prune(is_dry_run: bool) -> PruneReport:
+        job = session.running_job_client()
         if job is not None and any(limit is not None for limit in limits):
             raise SpecError(
                 "a running job uses the retention limits in its job file (store.keep); omit "
                 "--keep-checkpoints, --keep-age and --keep-bytes, or stop the job first"
             )
         if job is not None and not is_dry_run:
-            done = operate(
+            done = run_operation(
                 job, operation_names.PRUNE, "deleting", partial(job.prune, dry_run=False)
             )
             if not done.checkpoints:
@@ -194,12 +196,12 @@ def prune(
                     "ps-admin prune --keep-checkpoints N"
                 )
             return done
-        with progress("looking for what to delete" if is_dry_run else "deleting"):
+        with show_progress("looking for what to delete" if is_dry_run else "deleting"):
             if job is None:
                 return session.store().prune(*limits, dry_run=is_dry_run)
             return job.prune(dry_run=True)
 
-    run_confirmed(session, change, _prune_text, "Delete them?", yes=yes, dry_run=dry_run)
+    run_confirmed(session, apply_prune, _prune_text, "Delete them?", yes=yes, dry_run=dry_run)
 
 
 @snapshot_app.command("export")
@@ -241,7 +243,7 @@ def export(
             "--format onnx and --job must be given together: the store has the weights, and the job "
             "file defines the model"
         )
-    with progress("copying") as step:
+    with show_progress("copying") as step:
         store = session.store()
         take = (
             store.export if kind is ExportFormat.STORE else partial(store.export_parquet, job=job)
@@ -266,25 +268,25 @@ def delete(
       ps-admin snapshot delete before-launch -t runs/clicks/store --yes
     """
 
-    def change(is_dry_run: bool) -> SnapshotDeletion:
-        with progress("looking for the snapshot" if is_dry_run else "deleting"):
+    def apply_deletion(is_dry_run: bool) -> SnapshotDeletion:
+        with show_progress("looking for the snapshot" if is_dry_run else "deleting"):
             return session.store().delete_snapshot(name, dry_run=is_dry_run)
 
-    run_confirmed(session, change, _deletion_text, "Delete it?", yes=yes, dry_run=dry_run)
+    run_confirmed(session, apply_deletion, _deletion_text, "Delete it?", yes=yes, dry_run=dry_run)
 
 
 def _snapshot_text(snapshot: str, checkpoint: Checkpoint) -> str:
-    rows = formatting.count(checkpoint.rows, "row")
-    shards = formatting.count(checkpoint.shards, "shard")
+    rows = formatting.format_count(checkpoint.rows, "row")
+    shards = formatting.format_count(checkpoint.shards, "shard")
     return f"snapshot {snapshot}: epoch {checkpoint.epoch}, {rows} on {shards}"
 
 
-def _checkpoints_rendered(checkpoints: Sequence[Checkpoint]) -> Any:
+def _render_checkpoints(checkpoints: Sequence[Checkpoint]) -> Any:
     from trilith.cli.admin import screen
 
     if not checkpoints:
         return "no checkpoints"
-    table = screen.table_of(
+    table = screen.make_table(
         "epoch", "gen", "created", "event time", "shards", "rows", "to read", "aligned",
         "snapshot", "positions", text=("positions", "snapshot"), times=("created", "event time"),
     )  # fmt: skip
@@ -292,14 +294,14 @@ def _checkpoints_rendered(checkpoints: Sequence[Checkpoint]) -> Any:
         table.add_row(
             str(checkpoint.epoch),
             str(checkpoint.generation),
-            formatting.instant(checkpoint.created_us),
-            formatting.instant(checkpoint.event_ts_us),
+            formatting.format_timestamp(checkpoint.created_us),
+            formatting.format_timestamp(checkpoint.event_ts_us),
             str(checkpoint.shards),
-            formatting.number(checkpoint.rows),
-            formatting.size(checkpoint.bytes_to_read),
+            formatting.format_number(checkpoint.rows),
+            formatting.format_bytes(checkpoint.bytes_to_read),
             "yes" if checkpoint.aligned else "no",
             checkpoint.pinned_by or "",
-            screen.positions(checkpoint.positions),
+            screen.format_positions(checkpoint.positions),
         )
     return table
 
@@ -308,7 +310,7 @@ def _verify_text(report: VerifyReport) -> str:
     checkpoints = report.checkpoints
     restorable = sum(found.restorable for found in checkpoints)
     summary = (
-        f"{formatting.count(report.files, 'file')}, {formatting.size(report.bytes)} read; {restorable:,} "
+        f"{formatting.format_count(report.files, 'file')}, {formatting.format_bytes(report.bytes)} read; {restorable:,} "
         f"of {len(checkpoints):,} checkpoints can be restored"
     )
     if report.newest_restorable_epoch is not None and restorable < len(checkpoints):
@@ -320,13 +322,13 @@ def _verify_text(report: VerifyReport) -> str:
     if report.unneeded:
         n = len(report.unneeded)
         lines.append(
-            f"{formatting.count(n, 'file')} {'is' if n == 1 else 'are'} needed by no checkpoint; "
+            f"{formatting.format_count(n, 'file')} {'is' if n == 1 else 'are'} needed by no checkpoint; "
             f"ps-admin prune deletes {'it' if n == 1 else 'them'}"
         )
     if report.foreign:
         n = len(report.foreign)
         lines.append(
-            f"{formatting.count(n, 'file')} {'does' if n == 1 else 'do'} not belong to the store: "
+            f"{formatting.format_count(n, 'file')} {'does' if n == 1 else 'do'} not belong to the store: "
             f"{report.foreign[0]}{' and others' if n > 1 else ''}"
         )
     return "\n".join(lines)
@@ -339,12 +341,12 @@ def _prune_text(report: PruneReport) -> str:
     if len(epochs) == 1:
         which = f" (epoch {epochs[0]})"
     text = (
-        f"{would} {formatting.count(len(epochs), 'checkpoint')}{which} and "
-        f"{formatting.count(report.files, 'file')}, {formatting.size(report.bytes)}"
+        f"{would} {formatting.format_count(len(epochs), 'checkpoint')}{which} and "
+        f"{formatting.format_count(report.files, 'file')}, {formatting.format_bytes(report.bytes)}"
     )
     if report.doubtful:
         text += (
-            f"\nkept {formatting.count(report.doubtful, 'checkpoint')} of uncertain age, because the clock "
+            f"\nkept {formatting.format_count(report.doubtful, 'checkpoint')} of uncertain age, because the clock "
             "changed or the job was paused; the limits on count and size still apply"
         )
     return text
@@ -357,7 +359,9 @@ def _deletion_text(report: SnapshotDeletion) -> str:
 
 
 def _export_text(report: ExportReport, kind: ExportFormat) -> str:
-    files = f"{formatting.count(report.files, 'file')}, {formatting.size(report.bytes)}"
+    files = (
+        f"{formatting.format_count(report.files, 'file')}, {formatting.format_bytes(report.bytes)}"
+    )
     if kind is not ExportFormat.STORE:
         form = "ONNX" if kind is ExportFormat.ONNX else "Parquet"
         return f"epoch {report.epoch} written to {report.destination} as {form}: {files}"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from trilith.cli.admin.options import on_target
-from trilith.cli.admin.progress import progress
+from trilith.cli.admin.progress import show_progress
 from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
 
 if TYPE_CHECKING:
@@ -29,8 +29,8 @@ def status(session: Session) -> None:
       ps-admin status -t runs/clicks/store
       TRILITH_TARGET=s3://models/clicks ps-admin status --json | jq .epoch
     """
-    job = session.job()
-    with progress("fetching the status"):
+    job = session.job_client()
+    with show_progress("fetching the status"):
         found = job.status()
 
     def render() -> Any:
@@ -57,15 +57,15 @@ def top(
       ps-admin top -t 127.0.0.1:8600
       ps-admin top -t runs/clicks/store --interval 0.5
     """
-    from trilith.cli.admin.status_screen import status_panel, watch
+    from trilith.cli.admin.status_screen import status_panel, watch_status
 
-    job = session.job()
-    with progress("fetching the status"):
+    job = session.job_client()
+    with show_progress("fetching the status"):
         found = job.status()
     if once or session.as_json or not sys.stdout.isatty():
         session.show(found, lambda: status_panel(found))
         return
-    watch(job, found, interval)
+    watch_status(job, found, interval)
 
 
 @on_target
@@ -77,13 +77,13 @@ def tables(session: Session) -> None:
       ps-admin tables -t 127.0.0.1:8600
       ps-admin tables -t 127.0.0.1:8600 --json | jq '.tables[] | {name, rows}'
     """
-    job = session.job()
-    with progress("fetching the tables"):
+    job = session.job_client()
+    with show_progress("fetching the tables"):
         found = job.tables()
-    session.show({"tables": found}, lambda: _rendered(found))
+    session.show({"tables": found}, lambda: _render_tables(found))
 
 
-def _rendered(tables: Sequence[TableStatus]) -> Any:
+def _render_tables(tables: Sequence[TableStatus]) -> Any:
     from rich.console import Group
     from rich.padding import Padding
     from rich.text import Text
@@ -102,11 +102,11 @@ def _rendered(tables: Sequence[TableStatus]) -> Any:
         counts = (
             f"{table.rows:,} rows{capacity} (by shard: "
             f"{', '.join(f'{rows:,}' for rows in table.rows_by_shard)}) in "
-            f"{formatting.size(table.allocated_bytes)}; {table.rows_admitted:,} admitted, "
+            f"{formatting.format_bytes(table.allocated_bytes)}; {table.rows_admitted:,} admitted, "
             f"{table.rows_expired:,} expired, {table.rows_evicted:,} evicted, "
             f"{table.occurrences_refused:,} occurrences not admitted"
         )
-        slots = screen.table_of("slot", "settings", text=("settings",))
+        slots = screen.make_table("slot", "settings", text=("settings",))
         for slot, settings in table.slots.items():
             slots.add_row(str(slot), settings)
         parts += [heading, Padding(Text(counts), (0, 2)), Padding(slots, (0, 2))]

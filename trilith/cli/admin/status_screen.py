@@ -17,10 +17,10 @@ from rich.text import Text
 
 from trilith.base import formatting
 from trilith.cli.admin import screen
-from trilith.cli.reporter import loop_lines
-from trilith.cli.terminal.console import console
+from trilith.cli.reporter import closed_loop_lines
+from trilith.cli.terminal.console import make_console
 from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
-from trilith.cluster.coordinator.reports import first_reasons
+from trilith.cluster.coordinator.reports import summarize_reasons
 from trilith.cluster.status_page.trainers import is_own_model_live
 from trilith.worker.metrics.loop_figures import SOURCE_HEADINGS, source_rows
 from trilith.worker.metrics.worker_skew import WorkerSkew
@@ -46,7 +46,7 @@ _METRICS_COLUMNS = 80
 _KEYS = "q to quit"
 
 
-def watch(job: AdminClient, first: JobStatus, interval_s: float) -> None:
+def watch_status(job: AdminClient, first: JobStatus, interval_s: float) -> None:
     """Refresh the status every interval_s seconds until the user presses q or Ctrl-C.
 
     If the job does not respond, its last status stays on the screen. Other errors are raised.
@@ -54,8 +54,10 @@ def watch(job: AdminClient, first: JobStatus, interval_s: float) -> None:
     status = first
     with (
         suppress(KeyboardInterrupt),
-        _quit_key() as is_quit_pressed,
-        Live(_frame(status, None), console=console(), screen=True, auto_refresh=False) as live,
+        _listen_for_quit_key() as is_quit_pressed,
+        Live(
+            _render_frame(status, None), console=make_console(), screen=True, auto_refresh=False
+        ) as live,
     ):
         live.refresh()
         while not is_quit_pressed(interval_s):
@@ -63,19 +65,19 @@ def watch(job: AdminClient, first: JobStatus, interval_s: float) -> None:
                 status, error = job.status(), None
             except (AdminUnreachableError, AdminTimeoutError) as failure:
                 error = str(failure)
-            live.update(_frame(status, error), refresh=True)
+            live.update(_render_frame(status, error), refresh=True)
 
 
 def status_panel(status: JobStatus) -> RenderableType:
-    parts: list[RenderableType] = [_title(status), *_problems(status.problems)]
-    parts += [*loop_lines(status.metrics), _metrics(status)]
+    parts: list[RenderableType] = [_render_title(status), *_render_problems(status.problems)]
+    parts += [*closed_loop_lines(status.metrics), _render_metrics(status)]
     if status.active_workers > 1 or status.idle_workers_reason:
         reason = status.idle_workers_reason and f" ({status.idle_workers_reason})"
         parts.append(
             Text.assemble(("active workers ", "dim"), (f"{status.active_workers}", "bold"), reason)
         )
     if sources := source_rows(status.metrics):
-        parts.append(table := screen.table_of(*SOURCE_HEADINGS, text=("source",)))
+        parts.append(table := screen.make_table(*SOURCE_HEADINGS, text=("source",)))
         for row in sources:
             table.add_row(*row)
     if status.shards:
@@ -85,11 +87,11 @@ def status_panel(status: JobStatus) -> RenderableType:
         parts += _serving_notes(status.replicas)
     if len(status.models) > 1:
         parts.append(_models_table(status.models))
-    parts += _notes(status)
+    parts += _render_notes(status)
     return Group(*parts)
 
 
-def store_note(store: StoreStatus | None, now_us: int) -> Text:
+def render_store_line(store: StoreStatus | None, now_us: int) -> Text:
     if store is None:
         return Text("store: none, so the job cannot roll back to a checkpoint", "yellow")
     note = Text(f"store {store.url}: ")
@@ -99,10 +101,10 @@ def store_note(store: StoreStatus | None, now_us: int) -> Text:
     else:
         age_s = max((now_us - store.committed_us) / 1e6, 0.0)
         note.append(
-            f", newest checkpoint epoch {store.committed_epoch:,}, {formatting.span(age_s)} ago"
+            f", newest checkpoint epoch {store.committed_epoch:,}, {formatting.format_elapsed(age_s)} ago"
         )
-    checkpoints = formatting.count(store.checkpoints, "checkpoint")
-    note.append(f", {checkpoints} in {formatting.size(store.stored_bytes)}")
+    checkpoints = formatting.format_count(store.checkpoints, "checkpoint")
+    note.append(f", {checkpoints} in {formatting.format_bytes(store.stored_bytes)}")
     if store.compacting:
         note.append(", compacting")
     if store.last_error is not None:
@@ -110,7 +112,7 @@ def store_note(store: StoreStatus | None, now_us: int) -> Text:
     return note
 
 
-def _frame(status: JobStatus, error: str | None) -> RenderableType:
+def _render_frame(status: JobStatus, error: str | None) -> RenderableType:
     """Render one frame of `top`. `error` explains why the status is out of date."""
     foot = Text(_KEYS, "dim")
     if error is not None:
@@ -120,7 +122,7 @@ def _frame(status: JobStatus, error: str | None) -> RenderableType:
     return Group(status_panel(status), foot)
 
 
-def _title(status: JobStatus) -> Text:
+def _render_title(status: JobStatus) -> Text:
     title = Text()
     title.append(status.job, "bold")
     is_held = status.guard is not None and status.guard.state == "holding"
@@ -134,13 +136,13 @@ def _title(status: JobStatus) -> Text:
     up_s = (status.now_us - status.started_us) / 1e6
     title.append(
         f"  model {status.model}, trilith {status.version}, pid {status.pid} on {status.host}, "
-        f"up {formatting.span(up_s)}",
+        f"up {formatting.format_elapsed(up_s)}",
         "dim",
     )
     return title
 
 
-def _problems(problems: Sequence[Problem]) -> list[Text]:
+def _render_problems(problems: Sequence[Problem]) -> list[Text]:
     lines = []
     for problem in problems:
         color = "red" if problem.level == "bad" else "yellow"
@@ -149,18 +151,18 @@ def _problems(problems: Sequence[Problem]) -> list[Text]:
     return lines
 
 
-def _metrics(status: JobStatus) -> RenderableType:
+def _render_metrics(status: JobStatus) -> RenderableType:
     """Render the job's metrics in columns that fit a small terminal."""
     cells = [
-        ("examples", formatting.number(status.examples)),
-        ("rate", f"{formatting.number(status.examples_per_s)}/s"),
-        ("event time", formatting.instant(status.event_ts_us)),
-        ("epoch", formatting.number(status.epoch)),
-        ("generation", formatting.number(status.generation)),
+        ("examples", formatting.format_number(status.examples)),
+        ("rate", f"{formatting.format_number(status.examples_per_s)}/s"),
+        ("event time", formatting.format_timestamp(status.event_ts_us)),
+        ("epoch", formatting.format_number(status.epoch)),
+        ("generation", formatting.format_number(status.generation)),
     ]
-    cells += WorkerSkew.of(status.shards).shown()
+    cells += WorkerSkew.from_shards(status.shards).display_rows()
     cells += [
-        (name.replace("_", " "), formatting.number(value, 4))
+        (name.replace("_", " "), formatting.format_number(value, 4))
         for name, value in status.metrics.items()
         if not name.startswith("loop_")
     ]
@@ -169,27 +171,27 @@ def _metrics(status: JobStatus) -> RenderableType:
 
 
 def _shards_table(shards: Sequence[ShardStatus]) -> Table:
-    table = screen.table_of(
+    table = screen.make_table(
         "shard", "rows", "memory", "epoch", "gen", "standby", "pushes", "repeated",
         "positions", text=("positions",),
     )  # fmt: skip
     for shard in shards:
         table.add_row(
             str(shard.shard),
-            formatting.number(shard.rows),
-            formatting.size(shard.allocated_bytes),
-            formatting.number(shard.epoch),
+            formatting.format_number(shard.rows),
+            formatting.format_bytes(shard.allocated_bytes),
+            formatting.format_number(shard.epoch),
             str(shard.generation),
-            formatting.number(shard.standby_epoch),
-            formatting.number(shard.pushes_applied),
-            formatting.number(shard.pushes_repeated),
-            screen.positions(shard.positions),
+            formatting.format_number(shard.standby_epoch),
+            formatting.format_number(shard.pushes_applied),
+            formatting.format_number(shard.pushes_repeated),
+            screen.format_positions(shard.positions),
         )
     return table
 
 
 def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
-    table = screen.table_of(
+    table = screen.make_table(
         "replica", "state", "rows", "epochs", "age", "newest event", "staleness p50", "p99",
         text=("replica", "state", "epochs"), times=("newest event",),
     )  # fmt: skip
@@ -198,12 +200,12 @@ def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
         table.add_row(
             replica.address,
             state if replica.last_error is None else f"{state}: {replica.last_error}",
-            formatting.number(replica.rows),
+            formatting.format_number(replica.rows),
             " ".join(map(str, replica.epochs)) or formatting.UNKNOWN,
-            formatting.seconds(replica.age_s),
-            formatting.instant(replica.newest_event_ts_us),
-            formatting.seconds(replica.staleness_p50_s),
-            formatting.seconds(replica.staleness_p99_s),
+            formatting.format_seconds(replica.age_s),
+            formatting.format_timestamp(replica.newest_event_ts_us),
+            formatting.format_seconds(replica.staleness_p50_s),
+            formatting.format_seconds(replica.staleness_p99_s),
         )
     return table
 
@@ -218,31 +220,33 @@ def _serving_notes(replicas: Sequence[ReplicaStatus]) -> list[Text]:
 
 def _models_table(models: Sequence[ServedModel]) -> Table:
     """Render the served models, live model first. `age` is the age of a model's weights."""
-    table = screen.table_of(
+    table = screen.make_table(
         "answers", "share", "ready", "behind", "age", "trained by", text=("answers", "trained by")
     )
     for model in models:
         table.add_row(
             f"{model.name} ({model.label})",
-            screen.share_text(model.share),
+            screen.format_percentage(model.share),
             f"{model.ready} of {model.replicas}",
-            formatting.seconds(model.behind_s),
-            formatting.seconds(model.age_s),
-            screen.trainer_text(model.trainer),
+            formatting.format_seconds(model.behind_s),
+            formatting.format_seconds(model.age_s),
+            screen.describe_trainer(model.trainer),
         )
     return table
 
 
-def _notes(status: JobStatus) -> list[RenderableType]:
+def _render_notes(status: JobStatus) -> list[RenderableType]:
     notes = [_operation_note(operation, status.now_us) for operation in status.operations]
     if status.guard is not None:
         notes.append(
             _guard_note(status.guard, status.now_us, is_own_live=is_own_model_live(status))
         )
-    notes.append(store_note(status.store, status.now_us))
+    notes.append(render_store_line(status.store, status.now_us))
     if status.skips:
         partitions = {name for shard in status.shards for name in shard.positions}
-        notes.append(Text(f"skipped after rollbacks: {screen.skips(status.skips, partitions)}"))
+        notes.append(
+            Text(f"skipped after rollbacks: {screen.format_skips(status.skips, partitions)}")
+        )
     if status.quarantined:
         total = sum(status.quarantined.values())
         most = sorted(status.quarantined.items(), key=lambda item: -item[1])[:_REASONS_SHOWN]
@@ -253,7 +257,7 @@ def _notes(status: JobStatus) -> list[RenderableType]:
 
 def _operation_note(operation: Operation, now_us: int) -> Text:
     note = Text("in progress: ").append(operation.name, "bold")
-    note.append(f", for {formatting.span(max((now_us - operation.since_us) / 1e6, 0.0))}")
+    note.append(f", for {formatting.format_elapsed(max((now_us - operation.since_us) / 1e6, 0.0))}")
     if operation.waits_for is not None:
         note.append(f"\n  waiting for {operation.waits_for}", "yellow")
         if operation.cancellable:
@@ -269,15 +273,15 @@ def _guard_note(guard: GuardStatus, now_us: int, *, is_own_live: bool) -> Text:
         )
         return note.append(what, "green" if guard.state == "watching" else "")
     since_s = max((now_us - guard.since_us) / 1e6, 0.0)
-    note.append(f"publishing is held, for {formatting.span(since_s)}", "bold yellow")
+    note.append(f"publishing is held, for {formatting.format_elapsed(since_s)}", "bold yellow")
     if guard.epoch and is_own_live:
         note.append(f"; replicas serve the checkpoint of epoch {guard.epoch:,}")
-    note.append("\n  " + first_reasons(guard.reasons, "\n  "), "yellow")
+    note.append("\n  " + summarize_reasons(guard.reasons, "\n  "), "yellow")
     return note.append("\n  to publish anyway, run ps-admin resume publishing")
 
 
 @contextmanager
-def _quit_key() -> Iterator[Callable[[float], bool | None]]:
+def _listen_for_quit_key() -> Iterator[Callable[[float], bool | None]]:
     """Yield a function that waits some seconds for the quit key, q. Without a terminal, it only sleeps."""
     if not sys.stdin.isatty():
         yield time.sleep

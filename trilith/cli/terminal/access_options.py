@@ -68,7 +68,7 @@ OPTIONS: dict[str, Any] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
+class AccessOptions:
     """The values of a command's token and TLS options."""
 
     service: Service
@@ -92,14 +92,14 @@ class Access:
         return Tls(self.tls_cert, self.tls_key, self.tls_ca)
 
 
-def with_access(service: Service) -> Callable[[Callable[..., None]], Callable[..., None]]:
+def with_access_options(service: Service) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that replaces a command's `access` argument with the token and TLS options."""
 
     def decorate(function: Callable[..., None]) -> Callable[..., None]:
         @wraps(function)
         def command(**given: Any) -> None:
             options: dict[str, Any] = {name: given.pop(name) for name in OPTIONS}
-            function(**given, access=Access(service, **options))
+            function(**given, access=AccessOptions(service, **options))
 
         own = inspect.signature(function).parameters.values()
         return with_parameters(

@@ -10,7 +10,7 @@ from rich.console import Console
 _PIPE_COLUMNS = 160
 
 
-def console(*, stderr: bool = False, quiet: bool = False) -> Console:
+def make_console(*, stderr: bool = False, quiet: bool = False) -> Console:
     """Return a console for stdout or stderr. Markup is off, so data such as `[/]` prints as it is."""
     found = Console(stderr=stderr, quiet=quiet, highlight=False, markup=False, emoji=False)
     if not found.is_terminal and "COLUMNS" not in os.environ:

@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 
-def console_app(name: str, *, help_text: str, exit_codes: str) -> typer.Typer:
+def make_console_app(name: str, *, help_text: str, exit_codes: str) -> typer.Typer:
     """Return a typer app without commands. Its help ends with `exit_codes`."""
     app = typer.Typer(
         name=name,
@@ -19,9 +19,9 @@ def console_app(name: str, *, help_text: str, exit_codes: str) -> typer.Typer:
 
     def show_version(wanted: bool) -> None:
         if wanted:
-            from trilith.versioning import running
+            from trilith.versioning import running_build
 
-            build = running()
+            build = running_build()
             typer.echo(f"{name} {build.version} (commit {build.commit or 'unknown'})")
             raise typer.Exit
 
@@ -46,19 +46,19 @@ def console_app(name: str, *, help_text: str, exit_codes: str) -> typer.Typer:
 _AS_WRITTEN = "\b\n"
 
 
-def reflow(app: typer.Typer) -> None:
+def reflow_help(app: typer.Typer) -> None:
     """Join the lines of each help paragraph, because typer would keep the source's line breaks."""
     for command in app.registered_commands:
-        command.help = _reflowed(command.help or inspect.getdoc(command.callback))
+        command.help = _reflow_text(command.help or inspect.getdoc(command.callback))
     for info in (app.info, app.registered_callback):
         if info is not None and isinstance(info.help, str):
-            info.help = _reflowed(info.help)
+            info.help = _reflow_text(info.help)
     for group in app.registered_groups:
         if group.typer_instance is not None:
-            reflow(group.typer_instance)
+            reflow_help(group.typer_instance)
 
 
-def _reflowed(text: str | None) -> str:
+def _reflow_text(text: str | None) -> str:
     first, *others = inspect.cleandoc(text or "").split("\n\n")
     found = [" ".join(first.split())]
     for paragraph in others:

@@ -14,7 +14,7 @@ import select
 import sys
 from typing import TYPE_CHECKING, TextIO, cast
 
-from trilith.base.redaction import HIDDEN, printable_url
+from trilith.base.redaction import HIDDEN, redact_url
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -39,7 +39,7 @@ def run_command(app: Callable[[], object]) -> None:
     A failed write to stdout turns exit code 0 into 1, unless the reader closed the stream.
     """
     # Every user of the machine can read the command line, and Ray shows it on its dashboard.
-    if (shown := without_secrets(sys.argv)) != sys.argv:
+    if (shown := mask_secrets(sys.argv)) != sys.argv:
         from setproctitle import setproctitle
 
         setproctitle(" ".join(shown))
@@ -47,8 +47,8 @@ def run_command(app: Callable[[], object]) -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     _open_missing_descriptors()
     codecs.register_error(_ERRORS, _ascii_fallback)
-    out, err = _Output(1), _Output(2)
-    sys.stdout, sys.stderr = _text(sys.stdout, out), _text(sys.stderr, err)
+    out, err = _FailSafeOutput(1), _FailSafeOutput(2)
+    sys.stdout, sys.stderr = _wrap_text_stream(sys.stdout, out), _wrap_text_stream(sys.stderr, err)
     code: str | int | None = 0
     try:
         app()
@@ -62,7 +62,7 @@ def run_command(app: Callable[[], object]) -> None:
     sys.exit(code or (1 if out.failure is not None else 0))
 
 
-def without_secrets(arguments: Sequence[str]) -> list[str]:
+def mask_secrets(arguments: Sequence[str]) -> list[str]:
     """Return the arguments with tokens and URL credentials masked."""
     shown = []
     before = ""
@@ -71,14 +71,14 @@ def without_secrets(arguments: Sequence[str]) -> list[str]:
         if before == _TOKEN or (name == _TOKEN and sign):
             shown.append(f"{name}={HIDDEN}" if before != _TOKEN else HIDDEN)
         elif name.startswith("-") and sign:
-            shown.append(f"{name}={printable_url(value)}")
+            shown.append(f"{name}={redact_url(value)}")
         else:
-            shown.append(printable_url(argument))
+            shown.append(redact_url(argument))
         before = argument
     return shown
 
 
-class _Output(io.RawIOBase):
+class _FailSafeOutput(io.RawIOBase):
     """A file descriptor that drops all output after the first write error.
 
     `failure` describes that error. It stays None if the reader only closed the stream.
@@ -123,7 +123,7 @@ class _AsciiText(io.TextIOWrapper):
         return len(text)
 
 
-def _text(before: TextIO, output: _Output) -> TextIO:
+def _wrap_text_stream(before: TextIO, output: _FailSafeOutput) -> TextIO:
     before.flush()
     is_ascii = codecs.lookup(before.encoding).name == "ascii"
     text = (_AsciiText if is_ascii else io.TextIOWrapper)(

@@ -10,8 +10,8 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.ingest.arrow import arrow_array
-from trilith.model.columns.arrow import plain
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.arrow import simplify
+from trilith.model.columns.numbers import parse_numbers
 
 if TYPE_CHECKING:
     from trilith.ingest.arrow import ArrowArray
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 EVENT_TIME = "event_ts_us"
 
 
-def with_times(records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
+def fill_missing_times(records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
     """Return the records with each missing event time set to `now_us`."""
     names = records.schema.names
     if names.count(EVENT_TIME) != 1:  # the log rejects duplicate column names
@@ -29,16 +29,16 @@ def with_times(records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
     column: Any = records.column(place)
     if pt.is_integer(column.type) and not column.null_count:
         return records
-    filled = _filled(plain(column), now_us)
+    filled = _fill_time_column(simplify(column), now_us)
     return records if filled is None else records.set_column(place, EVENT_TIME, filled)
 
 
-def _filled(column: ArrowArray, now_us: int) -> ArrowArray | None:
+def _fill_time_column(column: ArrowArray, now_us: int) -> ArrowArray | None:
     """Fill in missing times. Return None if none is missing or the column's type cannot hold times."""
     kind = column.type
     if pt.is_nested(kind) or pt.is_boolean(kind) or pt.is_duration(kind) or pt.is_time(kind):
         return None
-    missing = numbers_of(column).missing
+    missing = parse_numbers(column).missing_mask
     if not missing.any():
         return None
     now: Any = pa.scalar(now_us, pa.int64())

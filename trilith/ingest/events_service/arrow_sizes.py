@@ -66,15 +66,15 @@ def _text_bytes(column: Any) -> int:
         views = np.frombuffer(column.buffers()[1] or b"", np.int32)[::4]
         return int(views[column.offset : column.offset + len(column)].sum(dtype=np.int64))
     if pt.is_dictionary(kind):
-        lengths = _lengths(column.dictionary)
+        lengths = _value_lengths(column.dictionary)
         return int(lengths[column.indices.drop_null().to_numpy()].sum())
     if pt.is_run_end_encoded(kind):
         runs = np.diff(column.run_ends.to_numpy().astype(np.int64), prepend=0)
-        return int((runs * _lengths(column.values)).sum())
+        return int((runs * _value_lengths(column.values)).sum())
     return 0
 
 
-def _lengths(values: Column) -> np.ndarray[Any, np.dtype[np.int64]]:
+def _value_lengths(values: Column) -> np.ndarray[Any, np.dtype[np.int64]]:
     kind = values.type
     if pt.is_nested(kind) or pt.is_dictionary(kind) or pt.is_run_end_encoded(kind):
         raise RecordsError(f"arrow: cannot read dictionary- or run-encoded {kind}; decode it first")
@@ -96,12 +96,14 @@ def _declared_bytes(message: Any) -> int:
     """
     data, body = memoryview(message.metadata), memoryview(message.body or b"")
     (root,) = struct.unpack_from("<I", data)
-    batch = _table(data, root, _HEADER)
+    batch = _flatbuffer_table(data, root, _HEADER)
     if message.type == "dictionary":
-        batch = _table(data, batch, _DICTIONARY_DATA)
-    if not _field(data, batch, _COMPRESSION) or not _field(data, batch, _BUFFERS):
+        batch = _flatbuffer_table(data, batch, _DICTIONARY_DATA)
+    if not _flatbuffer_field(data, batch, _COMPRESSION) or not _flatbuffer_field(
+        data, batch, _BUFFERS
+    ):
         return 0
-    buffers = _table(data, batch, _BUFFERS)
+    buffers = _flatbuffer_table(data, batch, _BUFFERS)
     (count,) = struct.unpack_from("<I", data, buffers)
     size = 0
     for at, length in struct.iter_unpack("<qq", data[buffers + 4 : buffers + 4 + 16 * count]):
@@ -111,7 +113,7 @@ def _declared_bytes(message: Any) -> int:
     return size
 
 
-def _field(data: memoryview, table: int, number: int) -> int:
+def _flatbuffer_field(data: memoryview, table: int, number: int) -> int:
     (back,) = struct.unpack_from("<i", data, table)
     vtable = table - back
     (size,) = struct.unpack_from("<H", data, vtable)
@@ -121,7 +123,7 @@ def _field(data: memoryview, table: int, number: int) -> int:
     return table + int(offset) if offset else 0
 
 
-def _table(data: memoryview, table: int, number: int) -> int:
-    at = _field(data, table, number)
+def _flatbuffer_table(data: memoryview, table: int, number: int) -> int:
+    at = _flatbuffer_field(data, table, number)
     (offset,) = struct.unpack_from("<I", data, at)
     return at + int(offset)

@@ -11,14 +11,14 @@ import grpc
 import pyarrow as pa
 
 from trilith.base.clock import SystemClock
-from trilith.base.contexts import Closing
+from trilith.base.contexts import CloseOnExit
 from trilith.ingest import events_pb2_grpc as pb_grpc
 from trilith.ingest.errors import SinkError, StreamNameError
-from trilith.ingest.events_service.arrival import EVENT_TIME, with_times
+from trilith.ingest.events_service.arrival import EVENT_TIME, fill_missing_times
 from trilith.ingest.events_service.connection import EventsAddress
-from trilith.ingest.events_service.python_records import plain_record
+from trilith.ingest.events_service.python_records import to_plain_record
 from trilith.ingest.events_service.sender import Sender, SenderSettings
-from trilith.ingest.log.records import storable
+from trilith.ingest.log.records import to_stored_form
 from trilith.ingest.log.streams import is_stream_name
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     Record = Mapping[str, object]
 
 
-class EventsClient(Closing):
+class EventsClient(CloseOnExit):
     """A client that appends records to the streams of an events service exactly once. Thread-safe.
 
     append() queues records, which are sent in batches, and flush() waits until they are durable. Records are
@@ -59,7 +59,7 @@ class EventsClient(Closing):
         self._clock = clock or SystemClock()
         self._new_id = new_id
         self._address = EventsAddress(target, token, tls) if isinstance(target, str) else target
-        self._channel = self._address.open()
+        self._channel = self._address.open_channel()
         self._call: Any = pb_grpc.EventsStub(self._channel).Append
         self._lock = threading.Lock()
         self._senders: dict[str, Sender] = {}
@@ -75,12 +75,17 @@ class EventsClient(Closing):
         """
         now_us = self._clock.now_us()
         if isinstance(records, pa.RecordBatch):
-            whole, step = with_times(storable(records), now_us), self._settings.max_batch
+            whole, step = (
+                fill_missing_times(to_stored_form(records), now_us),
+                self._settings.max_batch,
+            )
             for at in range(0, whole.num_rows, step):
-                self._sender(stream).put([whole.slice(at, step)])
+                self._get_sender(stream).put([whole.slice(at, step)])
             return
         several = [records] if isinstance(records, Mapping) else records
-        self._sender(stream).put([_timed(plain_record(record), now_us) for record in several])
+        self._get_sender(stream).put(
+            [_with_event_time(to_plain_record(record), now_us) for record in several]
+        )
 
     def answers(self, within_s: float) -> bool:
         """Return whether the service is reachable within `within_s` seconds. append() queues either way."""
@@ -111,10 +116,10 @@ class EventsClient(Closing):
                 self.flush()
         finally:
             for sender in self._senders.values():
-                sender.end()
+                sender.close()
             self._channel.close()
 
-    def _sender(self, stream: str) -> Sender:
+    def _get_sender(self, stream: str) -> Sender:
         with self._lock:
             if self._is_closed:
                 raise SinkError("the client is closed")
@@ -133,7 +138,7 @@ class EventsClient(Closing):
         return response
 
 
-def _timed(record: dict[str, Any], now_us: int) -> dict[str, Any]:
+def _with_event_time(record: dict[str, Any], now_us: int) -> dict[str, Any]:
     """Set a missing event time to the current time now, since the record may reach the service much later."""
     if record.get(EVENT_TIME) in (None, ""):
         record[EVENT_TIME] = now_us

@@ -62,19 +62,19 @@ class EventsAddress:
     def metadata(self) -> Sequence[tuple[str, str]]:
         return self._token.metadata
 
-    def open(self) -> grpc.Channel:
+    def open_channel(self) -> grpc.Channel:
         """Open a new channel, which connects on its first call. Raises SpecError for unusable TLS files."""
         return open_channel(self.target, self._tls, _OPTIONS)
 
 
-def reason_of(call: Any) -> str:
+def failure_reason(call: Any) -> str:
     """Return a human-readable reason for a failed call."""
     details: str = call.details() or ""
     why = explain_connection_failure(details)
     return f"the service is unreachable ({why})" if why else f"{call.code().name}: {details}"
 
 
-def pushback_s(call: Any) -> float:
+def retry_delay_s(call: Any) -> float:
     """Return the retry delay that the service requested, in seconds."""
     said = dict(call.trailing_metadata() or ()).get(RETRY_KEY, "")
     return int(said) / 1_000 if str(said).isdecimal() else 0.0

@@ -20,18 +20,18 @@ from trilith.base.rpc.http_calls import (
     HttpError,
     HttpService,
     Int64,
-    decoded_json,
-    decoding,
+    decode_json_body,
+    translate_decode_errors,
 )
-from trilith.base.rpc.json_bodies import check_containers, parse
+from trilith.base.rpc.json_bodies import check_container_count, parse_json
 from trilith.base.rpc.tls import Tls
-from trilith.base.rpc.tokens import Tokens
+from trilith.base.rpc.tokens import TokenChecker
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest.events_service.relay import EventsRelay, RelayError
 from trilith.ingest.events_service.server import EventsLimits
 from trilith.ingest.events_service.settings import EventsServiceSection
 from trilith.ingest.joiner.spec import ACTION, REPORT, UNUSED
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.canonical import as_string
 
 # How long a request without a deadline waits for the service, such as during a handover.
 _TIMEOUT_S = 20.0
@@ -110,7 +110,7 @@ _OBJECTS = msgspec.json.Decoder(list[_AnyObject])
 _ELEMENTS = msgspec.json.Decoder(list[msgspec.Raw])
 
 
-def events_over_http(
+def build_events_http_service(
     section: EventsServiceSection | None,
     actions: str,
     target: str | None,
@@ -126,7 +126,7 @@ def events_over_http(
     relay = None if section is None else EventsRelay(section, clock, target)
     # The events service enforces each token's rate limit.
     sources = [replace(token, calls_per_s=None) for token in section.tokens] if section else []
-    barred = None if section is None else _why_barred(section, host, tls)
+    barred = None if section is None else _insecure_port_reason(section, host, tls)
 
     def append(call: HttpCall, stream: str, lines_of: Callable[[bytes], bytes]) -> Appended:
         if relay is None:
@@ -139,7 +139,7 @@ def events_over_http(
                 "events from a browser or through a proxy could poison the model; add events.tokens"
             )
             raise HttpError("PERMISSION_DENIED", why)
-        request = _request(call, stream, lines_of(call.body))
+        request = _build_append_request(call, stream, lines_of(call.body))
         left_s = call.time_remaining()
         # If no tokens are configured, the caller's token is ignored.
         token = call.token.decode() if sources else ""
@@ -191,12 +191,12 @@ def events_over_http(
         threads=_LIMITS.threads,
         max_calls=_LIMITS.max_calls,
         max_message_bytes=_LIMITS.max_message_bytes - _FRAME_BYTES,
-        tokens=Tokens(sources, clock) if sources else None,
+        tokens=TokenChecker(sources, clock) if sources else None,
         close=(lambda: None) if relay is None else relay.close,
     )
 
 
-def _why_barred(section: EventsServiceSection, host: str, tls: Tls | None) -> str | None:
+def _insecure_port_reason(section: EventsServiceSection, host: str, tls: Tls | None) -> str | None:
     """Return the reason to reject events on this HTTP port, if it is less secure than the events service."""
     if not section.tokens and not is_loopback(host):
         return "other machines can reach this port and could poison the model with events; add events.tokens"
@@ -205,7 +205,7 @@ def _why_barred(section: EventsServiceSection, host: str, tls: Tls | None) -> st
     return None
 
 
-def _request(call: HttpCall, stream: str, lines: bytes) -> pb.AppendRequest:
+def _build_append_request(call: HttpCall, stream: str, lines: bytes) -> pb.AppendRequest:
     producer, sequence = (call.parameters.get(name, "") for name in _ONCE)
     is_number = sequence.isdecimal() and len(sequence) < 19
     if (producer or sequence) and not (producer and is_number):
@@ -224,7 +224,7 @@ def _request(call: HttpCall, stream: str, lines: bytes) -> pb.AppendRequest:
 
 def _feedback_lines(body: bytes, now_us: int) -> bytes:
     """Convert a feedback request body to JSON lines. A missing event time is set to `now_us`."""
-    said = decoded_json(_FEEDBACKS, body)
+    said = decode_json_body(_FEEDBACKS, body)
     several = said if isinstance(said, list) else [said]
     for feedback in several:
         # Go, Java and .NET write "" and 0 for fields that are not set.
@@ -239,7 +239,7 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
                 "INVALID_ARGUMENT", f"`value` is {feedback.value}; send a finite number"
             )
         if isinstance(feedback.item, float):
-            feedback.item = text_of(feedback.item)
+            feedback.item = as_string(feedback.item)
         if feedback.item in (None, "") and feedback.action != UNUSED:
             why = f"missing required field `item`; only the action {UNUSED} may omit it"
             raise HttpError("INVALID_ARGUMENT", why)
@@ -248,24 +248,26 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
 
 def _report_lines(body: bytes, now_us: int) -> bytes:
     """Convert reports of shown items to JSON lines of actions. A missing event time is set to `now_us`."""
-    said = decoded_json(_REPORTS, body)
+    said = decode_json_body(_REPORTS, body)
     several = said if isinstance(said, list) else [said]
     for report in several:
         report.event_ts_us = report.event_ts_us or now_us
-        report.items = [text_of(item) if isinstance(item, float) else item for item in report.items]
+        report.items = [
+            as_string(item) if isinstance(item, float) else item for item in report.items
+        ]
     records = [{ACTION: REPORT, **msgspec.structs.asdict(report)} for report in several]
     return msgspec.json.Encoder().encode_lines(records)
 
 
 def _record_lines(body: bytes) -> bytes:
     """Convert a JSON array or a single JSON object to JSON lines. Return any other body unchanged."""
-    with decoding(body):
-        check_containers(body)
+    with translate_decode_errors(body):
+        check_container_count(body)
         if body.lstrip().startswith(b"["):
-            records = _elements(body)
+            records = _split_json_array(body)
         else:
             try:
-                parse(body)
+                parse_json(body)
             except (msgspec.MsgspecError, ValueError, RecursionError):
                 return body  # JSON lines; the events service reports an invalid one
             records = [body]
@@ -273,13 +275,13 @@ def _record_lines(body: bytes) -> bytes:
     return b"\n".join(record.replace(b"\n", b" ") for record in records)
 
 
-def _elements(array: bytes) -> list[bytes]:
+def _split_json_array(array: bytes) -> list[bytes]:
     """Split a JSON array of objects into one JSON document per object. Raises an error for invalid JSON."""
     try:
         _OBJECTS.decode(array)  # stops at the first other value, of which there may be millions
     except msgspec.ValidationError:
         raise
     except msgspec.DecodeError:  # maybe NaN
-        records = msgspec.convert(parse(array), list[dict[str, Any]])
+        records = msgspec.convert(parse_json(array), list[dict[str, Any]])
         return [json.dumps(record).encode() for record in records]
     return [bytes(element) for element in _ELEMENTS.decode(array)]

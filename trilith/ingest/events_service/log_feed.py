@@ -11,7 +11,7 @@ import grpc
 import pyarrow as pa
 
 from trilith.ingest import events_pb2 as pb
-from trilith.ingest.events_service.connection import FINAL, pushback_s, reason_of
+from trilith.ingest.events_service.connection import FINAL, failure_reason, retry_delay_s
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,7 +25,7 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
 _MOST_WAITING = 16
 
 
-class Received(NamedTuple):
+class ReceivedRecords(NamedTuple):
     """A batch of records received from a log, starting at `offset`, or a gap of `lost` deleted records."""
 
     offset: int
@@ -33,7 +33,7 @@ class Received(NamedTuple):
     lost: int
 
     @property
-    def end(self) -> int:
+    def end_offset(self) -> int:
         """The offset of the next record."""
         return self.offset + (self.lost if self.records is None else self.records.num_rows)
 
@@ -59,8 +59,8 @@ class LogFeed:
         self._read = read
         self._begin = begin
         self._changed = changed
-        self._next = begin.offset
-        self._received: list[Received] = []
+        self._next_offset = begin.offset
+        self._received: list[ReceivedRecords] = []
         self._is_at_end = False
         # Whether the service was unreachable at the last attempt.
         self.is_away = False
@@ -71,7 +71,7 @@ class LogFeed:
         self._thread.start()
 
     @property
-    def has_news(self) -> bool:
+    def can_take(self) -> bool:
         """Whether take() has records to return, or the feed has failed."""
         return bool(self._received) or self.failure is not None
 
@@ -85,14 +85,14 @@ class LogFeed:
         """Whether the service has confirmed that the reader is at the end of the log, and is still reachable."""
         return self._is_at_end and not self.is_away
 
-    def take(self, timeout_s: float, *, awaits_service: bool = False) -> list[Received]:
+    def take(self, timeout_s: float, *, awaits_service: bool = False) -> list[ReceivedRecords]:
         """Return the next records, or an empty list if there are none or the service is down or slow.
 
         awaits_service: Keep waiting while the service is unreachable.
         """
         with self._changed:
             self._changed.wait_for(
-                lambda: self.has_news or self._is_at_end or (self.is_away and not awaits_service),
+                lambda: self.can_take or self._is_at_end or (self.is_away and not awaits_service),
                 timeout_s,
             )
             found, self._received = self._received, []
@@ -110,8 +110,8 @@ class LogFeed:
         bound_s = _FIRST_PAUSE_S
         while not self._closed.is_set():
             try:
-                for response in self._responses():
-                    self._put(response)
+                for response in self._stream_responses():
+                    self._enqueue_response(response)
                     bound_s = _FIRST_PAUSE_S
             except grpc.RpcError as error:
                 call: Any = error
@@ -120,26 +120,26 @@ class LogFeed:
                 if call.code() in FINAL:
                     self._fail(call.details())
                     return
-                self._record_away(reason_of(call))
+                self._mark_unreachable(failure_reason(call))
                 pause_s = random.uniform(0, bound_s)  # noqa: S311  # jitter
-                self._closed.wait(max(pushback_s(call), pause_s))
+                self._closed.wait(max(retry_delay_s(call), pause_s))
                 bound_s = min(2 * bound_s, _LONGEST_PAUSE_S)
             except Exception as error:
                 logger.exception("reading stream %s failed", self._begin.stream)
                 self._fail(f"{type(error).__name__}: {error}")
                 return
 
-    def _responses(self) -> Iterator[pb.ReadResponse]:
+    def _stream_responses(self) -> Iterator[pb.ReadResponse]:
         request = pb.ReadRequest()
         request.CopyFrom(self._begin)
-        request.offset = self._next
+        request.offset = self._next_offset
         with self._changed:
             if self._closed.is_set():
                 return
             self._call = self._read(request, timeout=_CALL_S)
         yield from self._call
 
-    def _put(self, response: pb.ReadResponse) -> None:
+    def _enqueue_response(self, response: pb.ReadResponse) -> None:
         records = None
         if response.arrow:
             with pa.ipc.open_stream(response.arrow) as stream:
@@ -153,11 +153,11 @@ class LogFeed:
                 self._changed.wait_for(
                     lambda: len(self._received) < _MOST_WAITING or self._closed.is_set()
                 )
-                self._received.append(Received(response.offset, records, response.lost))
-                self._next = self._received[-1].end
+                self._received.append(ReceivedRecords(response.offset, records, response.lost))
+                self._next_offset = self._received[-1].end_offset
             self._changed.notify_all()
 
-    def _record_away(self, why: str) -> None:
+    def _mark_unreachable(self, why: str) -> None:
         with self._changed:
             if not self.is_away:
                 self.is_away = True

@@ -9,14 +9,14 @@ import msgspec
 import pyarrow as pa
 import pyarrow.types as pt
 
-from trilith.base.rpc.json_bodies import check_containers
-from trilith.ingest.arrow import one_batch
+from trilith.base.rpc.json_bodies import check_container_count
+from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import RecordsError
-from trilith.ingest.events_service.arrival import with_times
+from trilith.ingest.events_service.arrival import fill_missing_times
 from trilith.ingest.events_service.arrow_sizes import MOST_CELLS, check_batch, check_buffers
 from trilith.ingest.log.records import MOST_COLUMNS
 from trilith.ingest.sources.json_columns import all_members, json_column, objects_as_columns
-from trilith.ingest.sources.json_records import parsed_object
+from trilith.ingest.sources.json_records import parse_object
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,28 +43,28 @@ def read_records(request: pb.AppendRequest, now_us: int) -> pa.RecordBatch:
     """
     match request.WhichOneof("records"):
         case "json_lines":
-            _check_count(request.json_lines.count(b"\n"))
+            _check_record_count(request.json_lines.count(b"\n"))
             try:
-                check_containers(request.json_lines)
+                check_container_count(request.json_lines)
             except ValueError as error:
                 raise RecordsError(f"json_lines: {error}") from error
-            records = columns_of(_objects(request.json_lines))
+            records = dicts_to_batch(_decode_json_lines(request.json_lines))
         case "msgpack":
             try:
-                _check_count(_array_size(request.msgpack))
-                records = columns_of(_MAPS.decode(request.msgpack))
+                _check_record_count(_msgpack_array_length(request.msgpack))
+                records = dicts_to_batch(_MAPS.decode(request.msgpack))
             except _REJECTIONS as error:
                 raise RecordsError(
                     f"msgpack: expected an array of maps with string keys: {error}"
                 ) from error
         case "arrow":
-            records = _arrow(request.arrow)
+            records = _decode_arrow(request.arrow)
         case _:
             raise RecordsError("the request has no records; set json_lines, msgpack or arrow")
-    return with_times(records, now_us) if records.num_columns else records
+    return fill_missing_times(records, now_us) if records.num_columns else records
 
 
-def columns_of(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
+def dicts_to_batch(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
     """Convert dicts to a record batch with one column per distinct key. Raises RecordsError."""
     try:
         members = all_members(objects)
@@ -78,7 +78,10 @@ def columns_of(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
                 "in most records; append records with different fields separately"
             )
         return pa.RecordBatch.from_pydict(
-            {name: _column(name, values) for name, values in objects_as_columns(objects, names)}
+            {
+                name: _build_column(name, values)
+                for name, values in objects_as_columns(objects, names)
+            }
         )
     except RecursionError as error:
         raise RecordsError(
@@ -86,17 +89,17 @@ def columns_of(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
         ) from error
 
 
-def _check_count(objects: int) -> None:
+def _check_record_count(objects: int) -> None:
     if objects > _MOST_OBJECTS:
         raise RecordsError(f"too many records ({objects:,}); the limit is {_MOST_OBJECTS:,}")
 
 
-def _array_size(data: bytes) -> int:
+def _msgpack_array_length(data: bytes) -> int:
     """Return the declared length of a msgpack array32, or 0 for any other value."""
     return int.from_bytes(data[1:5], "big") if data[:1] == b"\xdd" else 0
 
 
-def _column(name: str, values: list[Any]) -> Any:
+def _build_column(name: str, values: list[Any]) -> Any:
     try:
         column: Any = json_column(values)
     except (pa.ArrowException, ValueError, TypeError, OverflowError) as error:
@@ -113,29 +116,29 @@ def _is_number(kind: pa.DataType) -> bool:
     return pt.is_integer(kind) or pt.is_floating(kind)
 
 
-def _objects(data: bytes) -> list[dict[str, Any]]:
+def _decode_json_lines(data: bytes) -> list[dict[str, Any]]:
     try:
         return _OBJECTS.decode_lines(data)
     except _REJECTIONS:
         found = []
         for number, line in enumerate(data.split(b"\n"), start=1):
             if line.strip():
-                value = _object(line)
+                value = _decode_json_line(line)
                 if isinstance(value, str):
                     raise RecordsError(f"json_lines, line {number}: {value}") from None
                 found.append(value)
         return found
 
 
-def _object(line: bytes) -> dict[str, Any] | str:
+def _decode_json_line(line: bytes) -> dict[str, Any] | str:
     try:
         value: dict[str, Any] = _OBJECTS.decode(line)
     except _REJECTIONS:
-        return parsed_object(line)
+        return parse_object(line)
     return value
 
 
-def _arrow(data: bytes) -> pa.RecordBatch:
+def _decode_arrow(data: bytes) -> pa.RecordBatch:
     try:
         check_buffers(data)
         with pa.ipc.open_stream(data) as stream:
@@ -150,6 +153,6 @@ def _arrow(data: bytes) -> pa.RecordBatch:
                         "the Arrow payload has too many records; send smaller batches"
                     )
                 batches.append(batch)
-            return one_batch(pa.Table.from_batches(batches, stream.schema))
+            return table_to_batch(pa.Table.from_batches(batches, stream.schema))
     except _ARROW_ERRORS as error:
         raise RecordsError(f"arrow: not a complete Arrow IPC stream: {error}") from error

@@ -14,13 +14,13 @@ from trilith.base.units import timestamp_us
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.arrival import EVENT_TIME
 from trilith.ingest.sources.json_columns import json_column
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.canonical import as_string
 
 if TYPE_CHECKING:
     from trilith.ingest.arrow import ArrowArray
 
 
-def plain_record(record: Any) -> dict[str, Any]:
+def to_plain_record(record: Any) -> dict[str, Any]:
     """Return a copy of a record with only strings, numbers, booleans, None, lists and mappings.
 
     Dates, times, decimals, UUIDs and UTF-8 bytes become their canonical ID strings (model.columns.canonical). A
@@ -42,7 +42,9 @@ def plain_record(record: Any) -> dict[str, Any]:
         try:
             # NaT of pandas is a datetime that does not equal itself.
             is_time = name == EVENT_TIME and isinstance(value, datetime) and value == value
-            found[_text(name)] = timestamp_us(value) if is_time else _plain(value)
+            found[_validate_string(name)] = (
+                timestamp_us(value) if is_time else _to_plain_value(value)
+            )
         except (TypeError, UnicodeError, RecursionError) as error:
             raise RecordsError(
                 f"field {name!r} holds {type(value).__name__}: {error}; send strings, numbers, "
@@ -51,30 +53,30 @@ def plain_record(record: Any) -> dict[str, Any]:
     return found
 
 
-def values_column(name: str, values: list[Any]) -> ArrowArray:
+def values_to_column(name: str, values: list[Any]) -> ArrowArray:
     """Convert Python values of any types to a column. Raises RecordsError for an unsupported type."""
     is_plain = set(map(type, values)) <= {int, float, bool, str, type(None)}
-    return json_column(values if is_plain else plain_record({name: values})[name])
+    return json_column(values if is_plain else to_plain_record({name: values})[name])
 
 
-def _plain(value: object) -> Any:
+def _to_plain_value(value: object) -> Any:
     match value:
         case str():
-            return _text(value)
+            return _validate_string(value)
         case None | bool() | int() | float():
             return value
         case np.generic() | np.ndarray():
-            return _plain(value.tolist())
+            return _to_plain_value(value.tolist())
         case Mapping():
-            return {_text(name): _plain(inner) for name, inner in value.items()}
+            return {_validate_string(name): _to_plain_value(inner) for name, inner in value.items()}
         case list() | tuple():
-            return [_plain(inner) for inner in value]
+            return [_to_plain_value(inner) for inner in value]
         case date() | Decimal() | UUID() | bytes():
-            return text_of(value)
+            return as_string(value)
     raise TypeError("this type is not supported in a record")
 
 
-def _text(value: object) -> str:
+def _validate_string(value: object) -> str:
     if not isinstance(value, str):
         raise TypeError("field names must be strings")
     if not value.isascii():

@@ -13,14 +13,19 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from trilith.base.rpc.addresses import host_of, join_host_port
-from trilith.base.rpc.certificates import to_own_server
-from trilith.base.rpc.metadata import credentials
-from trilith.base.rpc.tokens import first_of
+from trilith.base.rpc.certificates import internal_client_tls
+from trilith.base.rpc.metadata import bearer_metadata
+from trilith.base.rpc.tokens import pick_internal_token
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest import events_pb2_grpc as pb_grpc
-from trilith.ingest.arrow import encoded, in_parts
+from trilith.ingest.arrow import serialize, split_batch
 from trilith.ingest.errors import SinkError
-from trilith.ingest.events_service.connection import FINAL, EventsAddress, pushback_s, reason_of
+from trilith.ingest.events_service.connection import (
+    FINAL,
+    EventsAddress,
+    failure_reason,
+    retry_delay_s,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -95,8 +100,8 @@ class EventsRelay:
         self._section = section
         self._clock = clock
         self._target = target
-        self._finding = threading.Lock()
-        self._way: _Connection | None = None
+        self._connect_lock = threading.Lock()
+        self._connection: _Connection | None = None
         # The idle producers, each with its last sequence number.
         self._producers: list[tuple[str, int]] = []
         self._closed = threading.Event()
@@ -109,14 +114,14 @@ class EventsRelay:
         `token` defaults to the job's own. Raises RelayError, or SpecError for unusable TLS or token files.
         """
         if request.producer:
-            return self._send(request, timeout_s, token)
+            return self._send_with_retries(request, timeout_s, token)
         try:
             producer, sequence = self._producers.pop()
         except IndexError:
             producer, sequence = uuid.uuid4().hex, 0
         request.producer, request.sequence = producer, sequence + 1
         try:
-            response = self._send(request, timeout_s, token)
+            response = self._send_with_retries(request, timeout_s, token)
             response.is_repeated = False  # any retry was the relay's, not the caller's
             return response
         finally:
@@ -127,26 +132,26 @@ class EventsRelay:
 
         The service does not validate these records; the joiner counts unusable ones. Raises RelayError.
         """
-        for part in in_parts(records, _MOST_BYTES):
+        for part in split_batch(records, _MOST_BYTES):
             request = pb.AppendRequest(
-                stream=stream, arrow=encoded(part), on_unusable=pb.AppendRequest.APPEND
+                stream=stream, arrow=serialize(part), on_unusable=pb.AppendRequest.APPEND
             )
             self.append(request, _IMPRESSIONS_S)
 
     def close(self) -> None:
         """Close the connection. Appends in flight fail."""
         self._closed.set()
-        with self._finding:
-            if self._way is not None:
-                self._way.channel.close()
+        with self._connect_lock:
+            if self._connection is not None:
+                self._connection.channel.close()
 
-    def _send(
+    def _send_with_retries(
         self, request: pb.AppendRequest, timeout_s: float, token: str | None
     ) -> pb.AppendResponse:
         until_s = self._clock.monotonic_s() + timeout_s
-        way, why = self._way or self._find(), ""
+        way, why = self._connection or self._find_connection(), ""
         while (left_s := until_s - self._clock.monotonic_s()) > 0 and not self._closed.is_set():
-            metadata = way.address.metadata if token is None else credentials(token)
+            metadata = way.address.metadata if token is None else bearer_metadata(token)
             wait_s = _AGAIN_S
             try:
                 response: pb.AppendResponse = way.append(
@@ -156,36 +161,40 @@ class EventsRelay:
                 why = "the service has moved"
             except grpc.RpcError as error:
                 call: Any = error
-                wait_s = max(wait_s, pushback_s(call))
+                wait_s = max(wait_s, retry_delay_s(call))
                 if not why or call.code() != grpc.StatusCode.DEADLINE_EXCEEDED:
-                    why = reason_of(call)  # the timeout of the last attempt must not hide the cause
+                    why = failure_reason(
+                        call
+                    )  # the timeout of the last attempt must not hide the cause
                 # Pass backpressure on to callers immediately. The job's own records wait.
-                is_ours = token is None and pushback_s(call) > 0 and call.code() not in FINAL
+                is_ours = token is None and retry_delay_s(call) > 0 and call.code() not in FINAL
                 if call.code() not in _AWAY and not is_ours:
                     raise RelayError(
-                        call.code().name, call.details() or "", pushback_s(call) or None
+                        call.code().name, call.details() or "", retry_delay_s(call) or None
                     ) from error
             else:
                 return response
             self._closed.wait(wait_s)
-            way = self._find()
+            way = self._find_connection()
         raise RelayError(
             "UNAVAILABLE",
             f"the events service at {way.address.target} did not accept the records within "
             f"{timeout_s:.3g} s: {why or 'the server is stopping'}",
         )
 
-    def _find(self) -> _Connection:
+    def _find_connection(self) -> _Connection:
         section = self._section
         target = self._target or _published_address(section.folder) or section.listen
-        with self._finding:
-            way = self._way
+        with self._connect_lock:
+            way = self._connection
             if way is None or (way.address.target != target and not self._closed.is_set()):
                 address = EventsAddress(
-                    target, first_of(section.tokens), to_own_server(section.tls)
+                    target, pick_internal_token(section.tokens), internal_client_tls(section.tls)
                 )
-                channel = address.open()
+                channel = address.open_channel()
                 if way is not None:
                     way.channel.close()
-                way = self._way = _Connection(address, channel, pb_grpc.EventsStub(channel).Append)
+                way = self._connection = _Connection(
+                    address, channel, pb_grpc.EventsStub(channel).Append
+                )
             return way

@@ -10,14 +10,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.base.rpc.json_bodies import folded
+from trilith.base.rpc.json_bodies import normalize_field_name
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REPORT, REQUEST, TIME, UNUSED, VALUE
-from trilith.model.columns.arrow import empty_text, is_list, nulls, plain
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.arrow import empty_text_mask, is_list, nulls, simplify
+from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.time_units import is_wrong_unit, wrong_unit_message
-from trilith.model.columns.values import shown, texts
+from trilith.model.columns.values import as_strings, format_scalar
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import InputRows
 
@@ -60,7 +60,7 @@ def check_stream(stream: str, records: pa.RecordBatch, rules: StreamRules, folde
 
     Raises RecordsError if the records appear to be sent to the wrong stream, such as a misspelled one.
     """
-    if stream in rules.read or stream in rules.other_streams:
+    if stream in rules.read_streams or stream in rules.other_streams:
         return ""
     if rules.unjoined is not None and stream == rules.unjoined.stream:
         if (folder / rules.unjoined.joiner_state).exists():
@@ -69,7 +69,7 @@ def check_stream(stream: str, records: pa.RecordBatch, rules: StreamRules, folde
     if stream in rules.misplaced:
         raise RecordsError(f"{rules.misplaced[stream]}; {_IF_INTENDED}")
     # An existing stream may have readers that the job file does not list.
-    meant = None if (folder / stream).exists() else _meant_stream(stream, records, rules)
+    meant = None if (folder / stream).exists() else _guess_intended_stream(stream, records, rules)
     problem = f"the job does not train on stream {stream!r}"
     if meant is not None:
         raise RecordsError(f"{problem}; send these records to {meant!r}, or, {_IF_INTENDED}")
@@ -83,13 +83,15 @@ def is_feedback(stream: str, records: pa.RecordBatch, rules: StreamRules | None)
     if rules is None or stream != ("actions" if rules.join is None else rules.join.actions):
         return False
     has_others = {*records.schema.names} - {REQUEST, ITEM, ITEMS, ACTION, VALUE, TIME}
-    return not (has_others or _updates(records, rules.updates, _missing(records, REQUEST)).any())
+    return not (
+        has_others or _update_mask(records, rules.updates, _missing_mask(records, REQUEST)).any()
+    )
 
 
-def _meant_stream(stream: str, records: pa.RecordBatch, rules: StreamRules) -> str | None:
+def _guess_intended_stream(stream: str, records: pa.RecordBatch, rules: StreamRules) -> str | None:
     """Guess which of the job's streams the sender meant, from a similar name or from the records' fields."""
-    known = {folded(name): name for name in rules.read}
-    similar = difflib.get_close_matches(folded(stream), known, 1, _SIMILAR)
+    known = {normalize_field_name(name): name for name in rules.read_streams}
+    similar = difflib.get_close_matches(normalize_field_name(stream), known, 1, _SIMILAR)
     if similar:
         return known[similar[0]]
     names, source = {*records.schema.names}, rules.source
@@ -107,18 +109,18 @@ def unusable_records(
     source, join = (None, None) if rules is None else (rules.source, rules.join)
     rule = None if rules is None else rules.updates
     if join is not None and stream == join.actions:
-        found = _of_actions(records, join, now_us, rule)
+        found = _screen_actions(records, join, now_us, rule)
     elif join is not None and stream == join.impressions:
-        found = _of_joined(records, join, now_us, np.ones(records.num_rows, np.bool_))
+        found = _screen_join_fields(records, join, now_us, np.ones(records.num_rows, np.bool_))
     elif source is not None and stream == source.stream:
-        found = _of_source(records, source, rule)
+        found = _screen_source_records(records, source, rule)
     else:
-        found = _wrong_units(records)
+        found = _screen_time_units(records)
     return [problem for problem in found if problem.rows.any()]
 
 
-def _wrong_units(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
-    if TIME not in records.schema.names or pt.is_temporal(plain(records[TIME]).type):
+def _screen_time_units(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
+    if TIME not in records.schema.names or pt.is_temporal(simplify(records[TIME]).type):
         return
     times_us, is_number = event_times(records, AFTER_ALL)
     wrong = is_number & is_wrong_unit(times_us)
@@ -126,47 +128,47 @@ def _wrong_units(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
         yield UnusableRecords(wrong, wrong_unit_message(int(times_us[wrong.argmax()])))
 
 
-def _updates(records: pa.RecordBatch, rule: UpdateRule | None, unlabeled: Bool) -> Bool:
+def _update_mask(records: pa.RecordBatch, rule: UpdateRule | None, unlabeled: Bool) -> Bool:
     """Return a mask of the catalog updates, which are among the records in the mask `unlabeled`."""
     if rule is None or not unlabeled.any():
         return np.zeros(records.num_rows, np.bool_)
     return rule.matches(records)
 
 
-def _of_source(
+def _screen_source_records(
     records: pa.RecordBatch, rules: SourceRules, updates: UpdateRule | None
 ) -> Iterator[UnusableRecords]:
     names = records.schema.names
-    yield from _misspelled(records, rules.columns)
-    yield from _of_types(records, rules.events, np.ones(records.num_rows, np.bool_))
+    yield from _screen_typos(records, rules.columns)
+    yield from _screen_event_types(records, rules.events, np.ones(records.num_rows, np.bool_))
     if rules.required:
-        missing = np.logical_and.reduce([_missing(records, name) for name in rules.required])
-        missing &= ~_updates(records, updates, missing)
+        missing = np.logical_and.reduce([_missing_mask(records, name) for name in rules.required])
+        missing &= ~_update_mask(records, updates, missing)
         reason = (
             f"there is no value in {' or '.join(map(repr, rules.required))}, which the job needs to train on a record; "
-            f"found the fields {_fields(records)}. Send the records themselves, not an object that wraps them"
+            f"found the fields {_format_field_names(records)}. Send the records themselves, not an object that wraps them"
         )
         has_column = any(name in names for name in rules.required)
         yield UnusableRecords(
             missing, reason.partition(";")[0] if has_column else reason, is_quarantined=True
         )
-    has_features = any(_holder(records, name) for name in rules.features)
+    has_features = any(_column_holding(records, name) for name in rules.features)
     if rules.features and not has_features and {*names} - rules.columns - {TIME}:
         wanted = ", ".join(sorted(rules.features)[:_FIELDS_SHOWN])
-        reason = f"no field is a feature of the job; found {_fields(records)}, but the features read {wanted}"
+        reason = f"no field is a feature of the job; found {_format_field_names(records)}, but the features read {wanted}"
         yield UnusableRecords(np.ones(records.num_rows, np.bool_), reason)
     if rules.event_time is not None:
-        yield from _of_event_times(records, rules.event_time)
+        yield from _screen_event_times(records, rules.event_time)
 
 
-def _of_types(
+def _screen_event_types(
     records: pa.RecordBatch, label: EventWeights | None, among: Bool
 ) -> Iterator[UnusableRecords]:
     """Find a feed's outside events whose type is missing or has no weight, within the mask `among`."""
     if label is None or label.event is None or not among.any():
         return
     for name in label.columns:
-        if (holder := _holder(records, name)) is None:
+        if (holder := _column_holding(records, name)) is None:
             records = records.append_column(name, pa.nulls(records.num_rows))
         elif holder != name:
             return  # only a source can read a member such as "user.id"
@@ -178,10 +180,10 @@ def _of_types(
     yield UnusableRecords(unknown, reason, is_quarantined=True)
 
 
-def _of_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[UnusableRecords]:
+def _screen_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[UnusableRecords]:
     everything = np.ones(records.num_rows, np.bool_)
     if spec.column not in records.schema.names:
-        if _holder(records, spec.column) is None:
+        if _column_holding(records, spec.column) is None:
             yield UnusableRecords(
                 everything, f"the event time {spec.column!r} is missing", is_quarantined=True
             )
@@ -193,10 +195,10 @@ def _of_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[Un
         yield UnusableRecords(everything, str(error), is_quarantined=True)
         return
     if (spec.column, spec.format) == (TIME, "us"):
-        yield from _wrong_units(records)
+        yield from _screen_time_units(records)
     elif spec.format in ("ms", "us", "ns"):
         wrong = everything & is_wrong_unit(times_us)
-        value = _first(records, spec.column, wrong)
+        value = _format_first(records, spec.column, wrong)
         reason = f"{spec.column} is {value}, which is in 1970 with event_time.unit {spec.format}; send it in that unit"
         yield UnusableRecords(wrong, reason)
     if rows.rejections:
@@ -204,18 +206,20 @@ def _of_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[Un
         unreadable[list(rows.rejections)] = True
         reason = rows.rejections[min(rows.rejections)].reason
         yield UnusableRecords(
-            unreadable, f"{reason}: {_first(records, spec.column, unreadable)}", is_quarantined=True
+            unreadable,
+            f"{reason}: {_format_first(records, spec.column, unreadable)}",
+            is_quarantined=True,
         )
 
 
-def _of_joined(
+def _screen_join_fields(
     records: pa.RecordBatch, rules: JoinRules, now_us: int, joined: Bool
 ) -> Iterator[UnusableRecords]:
     """Check the request IDs and event times of the impressions or actions selected by the mask `joined`."""
-    yield from _wrong_units(records)
-    found = [*_misspelled(records, (REQUEST, ITEM, TIME))]
-    reason = f"{REQUEST} is missing, and the joiner needs it; found the fields {_fields(records)}"
-    found.append(UnusableRecords(_missing(records, REQUEST), reason))
+    yield from _screen_time_units(records)
+    found = [*_screen_typos(records, (REQUEST, ITEM, TIME))]
+    reason = f"{REQUEST} is missing, and the joiner needs it; found the fields {_format_field_names(records)}"
+    found.append(UnusableRecords(_missing_mask(records, REQUEST), reason))
     times_us, is_number = event_times(records, AFTER_ALL)
     for rows, problem in (
         (~is_number, "is not a number; send microseconds since the Unix epoch"),
@@ -226,106 +230,108 @@ def _of_joined(
         ),
     ):
         found.append(
-            UnusableRecords(rows, f"{TIME} {_first(records, TIME, rows & joined)} {problem}")
+            UnusableRecords(rows, f"{TIME} {_format_first(records, TIME, rows & joined)} {problem}")
         )
     yield from (problem._replace(rows=problem.rows & joined) for problem in found)
 
 
-def _of_actions(
+def _screen_actions(
     records: pa.RecordBatch, rules: JoinRules, now_us: int, updates: UpdateRule | None
 ) -> Iterator[UnusableRecords]:
-    joined = ~_is_action(records, rules.other_actions)
-    missing = _missing(records, ACTION)
+    joined = ~_action_mask(records, rules.other_actions)
+    missing = _missing_mask(records, ACTION)
     # A feed's outside event may have its type in the column of the action.
-    is_update = _updates(records, updates, _missing(records, REQUEST))
-    for problem in _of_joined(records, rules, now_us, joined):
+    is_update = _update_mask(records, updates, _missing_mask(records, REQUEST))
+    for problem in _screen_join_fields(records, rules, now_us, joined):
         # A catalog update needs no request ID, but a valid time.
         yield (
             problem._replace(rows=problem.rows & ~is_update)
             if problem.reason.startswith(REQUEST)
             else problem
         )
-    yield from _of_types(records, rules.events, joined & is_update)
+    yield from _screen_event_types(records, rules.events, joined & is_update)
     joined, missing = joined & ~is_update, missing & ~is_update
-    yield from _misspelled(records, (ACTION, VALUE))
-    unknown = joined & ~_is_action(records, {*rules.label_actions, UNUSED, REPORT})
+    yield from _screen_typos(records, (ACTION, VALUE))
+    unknown = joined & ~_action_mask(records, {*rules.label_actions, UNUSED, REPORT})
     names = ", ".join(sorted(rules.label_actions))
     yield UnusableRecords(missing, f"{ACTION} is missing; send one of: {names}")
     reason = (
-        f"no label in join.labels counts the action {_first(records, ACTION, unknown & ~missing)!r}; send one of: "
+        f"no label in join.labels counts the action {_format_first(records, ACTION, unknown & ~missing)!r}; send one of: "
         f"{names}, or add it to events.other_actions to store it without training on it"
     )
     yield UnusableRecords(unknown & ~missing, reason)
     if VALUE in records.schema.names:
-        values = numbers_of(records[VALUE])
-        rows = joined & ~values.missing & ~np.isfinite(values.values)
+        values = parse_numbers(records[VALUE])
+        rows = joined & ~values.missing_mask & ~np.isfinite(values.values)
         yield UnusableRecords(
-            rows, f"{VALUE} {_first(records, VALUE, rows)} is not a finite number"
+            rows, f"{VALUE} {_format_first(records, VALUE, rows)} is not a finite number"
         )
-    reports = joined & _is_action(records, {REPORT} - rules.label_actions)
+    reports = joined & _action_mask(records, {REPORT} - rules.label_actions)
     if reports.any():
         has_lists = ITEMS in records.schema.names and is_list(records[ITEMS].type)
         reason = f"the action {REPORT} needs {ITEMS}, a list of the shown items in display order"
-        yield UnusableRecords(reports & (_missing(records, ITEMS) | (not has_lists)), reason)
+        yield UnusableRecords(reports & (_missing_mask(records, ITEMS) | (not has_lists)), reason)
     if rules.item is not None:
-        yield from _of_items(records, rules, joined & ~reports)
+        yield from _screen_items(records, rules, joined & ~reports)
 
 
-def _of_items(records: pa.RecordBatch, rules: JoinRules, joined: Bool) -> Iterator[UnusableRecords]:
-    missing = _missing(records, ITEM)
+def _screen_items(
+    records: pa.RecordBatch, rules: JoinRules, joined: Bool
+) -> Iterator[UnusableRecords]:
+    missing = _missing_mask(records, ITEM)
     reason = f"{ITEM} is missing; only the action {UNUSED} may omit it"
-    yield UnusableRecords(joined & missing & ~_is_action(records, {UNUSED}), reason)
+    yield UnusableRecords(joined & missing & ~_action_mask(records, {UNUSED}), reason)
     if rules.item == "position" and ITEM in records.schema.names:
-        rows = joined & ~missing & ~np.isfinite(numbers_of(records[ITEM]).values)
+        rows = joined & ~missing & ~np.isfinite(parse_numbers(records[ITEM]).values)
         reason = (
-            f"{ITEM} {_first(records, ITEM, rows)} is not a position in the request; send the position, from 0, "
+            f"{ITEM} {_format_first(records, ITEM, rows)} is not a position in the request; send the position, from 0, "
             "or set serve.impressions.item to the feature with the item IDs"
         )
         yield UnusableRecords(rows, reason)
 
 
-def _misspelled(records: pa.RecordBatch, wanted: Collection[str]) -> Iterator[UnusableRecords]:
+def _screen_typos(records: pa.RecordBatch, wanted: Collection[str]) -> Iterator[UnusableRecords]:
     """Find records that have a needed field only in another spelling, such as userId for user_id."""
-    by_letters = {folded(name): name for name in wanted}
+    by_letters = {normalize_field_name(name): name for name in wanted}
     for name in records.schema.names:
-        right = by_letters.get(folded(name))
+        right = by_letters.get(normalize_field_name(name))
         if right is not None and name not in wanted:
-            rows = ~_missing(records, name)
+            rows = ~_missing_mask(records, name)
             if right != TIME:  # every record has at least its arrival time by now
-                rows &= _missing(records, right)
+                rows &= _missing_mask(records, right)
             yield UnusableRecords(
                 rows, f"the job does not read the field {name!r}; name it {right!r}"
             )
 
 
-def _holder(records: pa.RecordBatch, name: str) -> str | None:
+def _column_holding(records: pa.RecordBatch, name: str) -> str | None:
     """Return the column that holds a field: its own, or for "user.id" the column "user"."""
     names = (name[:end] for end in range(len(name), 0, -1) if name[end : end + 1] in ("", "."))
     return next((name for name in names if name in records.schema.names), None)
 
 
-def _missing(records: pa.RecordBatch, name: str) -> Bool:
-    holder = _holder(records, name)
+def _missing_mask(records: pa.RecordBatch, name: str) -> Bool:
+    holder = _column_holding(records, name)
     if holder is None:
         return np.ones(records.num_rows, np.bool_)
-    column = plain(records[holder])
+    column = simplify(records[holder])
     is_text = pt.is_string(column.type) or pt.is_large_string(column.type)
-    return nulls(column) | empty_text(texts(column)[0]) if is_text else nulls(column)
+    return nulls(column) | empty_text_mask(as_strings(column)[0]) if is_text else nulls(column)
 
 
-def _is_action(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
+def _action_mask(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
     if ACTION not in records.schema.names or pt.is_nested(records[ACTION].type):
         return np.zeros(records.num_rows, np.bool_)
-    names: Any = texts(records[ACTION])[0]
+    names: Any = as_strings(records[ACTION])[0]
     found: Any = pc.is_in(names, pa.array([*actions], names.type))
     rows: Bool = found.to_numpy(zero_copy_only=False)
     return rows
 
 
-def _first(records: pa.RecordBatch, name: str, rows: Bool) -> str:
+def _format_first(records: pa.RecordBatch, name: str, rows: Bool) -> str:
     """Format field `name` of the first record selected by the mask `rows`, for an error message."""
-    return shown(records[name][int(rows.argmax())]) if rows.any() else ""
+    return format_scalar(records[name][int(rows.argmax())]) if rows.any() else ""
 
 
-def _fields(records: pa.RecordBatch) -> str:
+def _format_field_names(records: pa.RecordBatch) -> str:
     return ", ".join([name for name in records.schema.names if name != TIME][:_FIELDS_SHOWN])

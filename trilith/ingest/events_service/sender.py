@@ -14,10 +14,10 @@ import pyarrow as pa
 
 from trilith.base.stopwatch import Stopwatch
 from trilith.ingest import events_pb2 as pb
-from trilith.ingest.arrow import concatenated, encoded, in_parts
+from trilith.ingest.arrow import concat_batches, serialize, split_batch
 from trilith.ingest.errors import AppendError, RecordsError
-from trilith.ingest.events_service.connection import FINAL, pushback_s, reason_of
-from trilith.ingest.events_service.payload import columns_of
+from trilith.ingest.events_service.connection import FINAL, failure_reason, retry_delay_s
+from trilith.ingest.events_service.payload import dicts_to_batch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -85,9 +85,9 @@ class Sender:
         self._new_id = new_id
         self._producer, self._sequence = new_id(), 0
         self._changed = threading.Condition()
-        self._waiting: deque[Item] = deque()
-        self._put = self._done = self._lost = 0
-        self._why = ""
+        self._queue: deque[Item] = deque()
+        self._queued_count = self._done_count = self._lost_count = 0
+        self._failure_reason = ""
         self._stopped = threading.Event()
         # Set if the queued records must be sent without gathering more.
         self._is_urgent = threading.Event()
@@ -99,12 +99,12 @@ class Sender:
 
         Raises AppendError if earlier records were lost or the queue stays full until the timeout.
         """
-        count = sum(map(_count, items))
+        count = sum(map(_record_count, items))
         with self._changed:
-            has_room = self._has_room() or self._changed.wait_for(
-                lambda: self._lost or self._has_room(), self._settings.timeout_s
+            has_room = self._has_capacity() or self._changed.wait_for(
+                lambda: self._lost_count or self._has_capacity(), self._settings.timeout_s
             )
-            self._raise_lost()
+            self._raise_if_records_lost()
             if not has_room:
                 raise AppendError(
                     self._stream,
@@ -112,91 +112,94 @@ class Sender:
                     "the send queue stayed full until the timeout; check that the events service is "
                     "keeping up",
                 )
-            self._waiting.extend(items)
-            self._put += count
-            if len(self._waiting) >= self._settings.max_batch or not self._has_room():
+            self._queue.extend(items)
+            self._queued_count += count
+            if len(self._queue) >= self._settings.max_batch or not self._has_capacity():
                 self._is_urgent.set()
             self._changed.notify_all()
 
-    def _has_room(self) -> bool:
-        return self._put - self._done < self._settings.max_waiting
+    def _has_capacity(self) -> bool:
+        return self._queued_count - self._done_count < self._settings.max_waiting
 
     def flush(self, end_s: float) -> None:
         """Wait until all queued records are durable. Raises AppendError at the monotonic time `end_s`."""
         with self._changed:
-            target = self._put
+            target = self._queued_count
             self._is_urgent.set()
             is_done = self._changed.wait_for(
-                lambda: self._done >= target, max(0.0, end_s - self._clock.monotonic_s())
+                lambda: self._done_count >= target, max(0.0, end_s - self._clock.monotonic_s())
             )
-            self._raise_lost()
+            self._raise_if_records_lost()
             if not is_done:
                 raise AppendError(
                     self._stream,
-                    target - self._done,
+                    target - self._done_count,
                     "flush timed out while the records are still being sent; flush again to keep "
                     "waiting",
                 )
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Stop sending. Unsent records are lost."""
         self._stopped.set()
         with self._changed:
             self._is_urgent.set()
             self._changed.notify_all()
 
-    def _raise_lost(self) -> None:
-        if self._lost:
-            error = AppendError(self._stream, self._lost, self._why)
-            self._lost = 0
+    def _raise_if_records_lost(self) -> None:
+        if self._lost_count:
+            error = AppendError(self._stream, self._lost_count, self._failure_reason)
+            self._lost_count = 0
             raise error
 
     def _run(self) -> None:
         while not self._stopped.is_set():
             with self._changed:
-                self._changed.wait_for(lambda: self._waiting or self._stopped.is_set())
-                items = self._next_items()
-                is_drained = not self._waiting
+                self._changed.wait_for(lambda: self._queue or self._stopped.is_set())
+                items = self._dequeue_batch()
+                is_drained = not self._queue
                 if is_drained and not self._stopped.is_set():
                     self._is_urgent.clear()
             try:
-                lost, why = self._sent(items)
+                lost, why = self._send_items(items)
             except Exception as error:
                 logger.exception("records for stream %s were lost", self._stream)
-                lost, why = sum(map(_count, items)), f"{type(error).__name__}: {error}"
+                lost, why = sum(map(_record_count, items)), f"{type(error).__name__}: {error}"
             with self._changed:
-                self._done += sum(map(_count, items))
-                self._lost += lost
-                self._why = why or self._why
+                self._done_count += sum(map(_record_count, items))
+                self._lost_count += lost
+                self._failure_reason = why or self._failure_reason
                 self._changed.notify_all()
             if is_drained and items and isinstance(items[0], dict):
                 self._is_urgent.wait(min(len(items) * _GATHER_PER_RECORD_S, _LONGEST_GATHER_S))
 
-    def _next_items(self) -> list[Item]:
+    def _dequeue_batch(self) -> list[Item]:
         """Dequeue as many compatible items as fit in one request, since each request takes milliseconds."""
-        items = [self._waiting.popleft()] if self._waiting else []
-        count, size_bytes = sum(map(_count, items)), sum(map(_bytes, items))
-        while self._waiting and _are_alike(items[0], following := self._waiting[0]):
-            count, size_bytes = count + _count(following), size_bytes + _bytes(following)
+        items = [self._queue.popleft()] if self._queue else []
+        count, size_bytes = sum(map(_record_count, items)), sum(map(_item_bytes, items))
+        while self._queue and _can_batch_together(items[0], following := self._queue[0]):
+            count, size_bytes = (
+                count + _record_count(following),
+                size_bytes + _item_bytes(following),
+            )
             if count > self._settings.max_batch or size_bytes > _MOST_BYTES // 2:
                 break
-            items.append(self._waiting.popleft())
+            items.append(self._queue.popleft())
         return items
 
-    def _sent(self, items: Sequence[Item]) -> tuple[int, str]:
+    def _send_items(self, items: Sequence[Item]) -> tuple[int, str]:
         if not items:
             return 0, ""
         batches = [item for item in items if isinstance(item, pa.RecordBatch)]
         try:
             records = (
-                concatenated(batches)
+                concat_batches(batches)
                 if batches
-                else columns_of([item for item in items if isinstance(item, dict)])
+                else dicts_to_batch([item for item in items if isinstance(item, dict)])
             )
         except RecordsError as error:
             return len(items), str(error)
         lost, why = 0, ""
-        for part in in_parts(records, _MOST_BYTES):
+        for part in split_batch(records, _MOST_BYTES):
             outcome = self._deliver(part)
             if isinstance(outcome, pb.AppendResponse):
                 if outcome.skipped:
@@ -205,7 +208,7 @@ class Sender:
             self._producer, self._sequence = self._new_id(), 0
             if outcome.is_rejection and len(batches) > 1 and part.num_rows == records.num_rows:
                 # Each batch may be accepted on its own.
-                results = [self._sent([batch]) for batch in batches]
+                results = [self._send_items([batch]) for batch in batches]
                 return sum(count for count, _ in results), max(why for _, why in results)
             lost, why = lost + part.num_rows, outcome.reason
         return lost, why
@@ -216,27 +219,27 @@ class Sender:
             stream=self._stream,
             producer=self._producer,
             sequence=self._sequence,
-            arrow=encoded(records),
+            arrow=serialize(records),
             # A request mixes the records of many calls, so an unusable one must not fail the others.
             on_unusable=pb.AppendRequest.SKIP,
         )
         attention = Stopwatch(self._clock, _ATTEMPT_S + _LONGEST_PAUSE_S)
         bound_s, before, is_first = _FIRST_PAUSE_S, None, True
         while not self._stopped.is_set():
-            left_s = self._settings.timeout_s - attention.look()
+            left_s = self._settings.timeout_s - attention.elapsed_s()
             try:
                 return self._send(request, min(max(left_s, 0.0), _ATTEMPT_S))
             except grpc.RpcError as error:
-                left_s = self._settings.timeout_s - attention.look()
+                left_s = self._settings.timeout_s - attention.elapsed_s()
                 call: Any = error
-                reason = reason_of(call)
+                reason = failure_reason(call)
                 if before is not None and call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                     reason = before  # the last attempt may have been too short to find the cause
                 before = reason
                 if call.code() in FINAL or _TOO_LARGE in reason:
                     return _Failure(reason, is_rejection=is_first)
                 is_first = False
-                pause_s = max(pushback_s(call), random.uniform(0, bound_s))  # noqa: S311  # jitter
+                pause_s = max(retry_delay_s(call), random.uniform(0, bound_s))  # noqa: S311  # jitter
                 if pause_s >= left_s:
                     return _Failure(f"{reason}; retried for {self._settings.timeout_s:g} s")
                 bound_s = min(2 * bound_s, _LONGEST_PAUSE_S)
@@ -246,15 +249,15 @@ class Sender:
         return _Failure("the client was closed")
 
 
-def _count(item: Item) -> int:
+def _record_count(item: Item) -> int:
     return item.num_rows if isinstance(item, pa.RecordBatch) else 1
 
 
-def _bytes(item: Item) -> int:
+def _item_bytes(item: Item) -> int:
     return item.nbytes if isinstance(item, pa.RecordBatch) else 0
 
 
-def _are_alike(first: Item, other: Item) -> bool:
+def _can_batch_together(first: Item, other: Item) -> bool:
     if isinstance(first, pa.RecordBatch) and isinstance(other, pa.RecordBatch):
         return first.schema.equals(other.schema, check_metadata=True)
     return isinstance(first, dict) and isinstance(other, dict)

@@ -11,11 +11,11 @@ import numpy as np
 
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest import events_pb2_grpc as pb_grpc
-from trilith.ingest.arrow import concatenated
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SinkError, SourceError
-from trilith.ingest.events_service.connection import reason_of
+from trilith.ingest.events_service.connection import failure_reason
 from trilith.ingest.events_service.log_feed import LogFeed
-from trilith.ingest.sources.log_names import LogNames, log_of
+from trilith.ingest.sources.log_names import LogNames, parse_log_partition
 from trilith.ingest.stream.events import PREVIEWED_RECORDS, EventChunk, lost_chunks, quiet_chunk
 from trilith.ps.stream import Span
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from trilith.ingest.events_service.connection import EventsAddress
-    from trilith.ingest.events_service.log_feed import Received
+    from trilith.ingest.events_service.log_feed import ReceivedRecords
 
 logger = logging.getLogger(__name__)
 
@@ -63,40 +63,40 @@ class ServedLogSource:
         self._begin = begin
         self._skip_lost = skip_lost
         self._away_s = away_s
-        self._stub: Any = pb_grpc.EventsStub(address.open())
+        self._stub: Any = pb_grpc.EventsStub(address.open_channel())
         self._names = LogNames()
         self._is_reported = False
         # Guards the feeds, and is notified whenever they receive data.
         self._changed = threading.Condition()
         self._feeds: set[LogFeed] = set()
-        self._find(away_s)
+        self._discover_logs(away_s)
 
     def partitions(self) -> Sequence[str]:
         """Return one partition per log of the stream, or the known partitions if the service is down."""
         if self.is_live:
             try:
-                self._find(0.0)
+                self._discover_logs(0.0)
             except SourceError as error:
                 if not self._is_reported:
                     logger.warning("%s", error)
                 self._is_reported = True
             else:
                 self._is_reported = False
-        return self._names.in_order()
+        return self._names.sorted_names()
 
-    def recognise(self, known: Collection[str]) -> list[str]:
-        self._names.keep_to(known)
+    def match_partitions(self, known: Collection[str]) -> list[str]:
+        self._names.reuse_names(known)
         return []
 
-    def records(self, partition: str) -> int:
-        identity, first = self._log(partition, 0)
+    def count_records(self, partition: str) -> int:
+        identity, first = self._locate_partition(partition, 0)
         ends = {log.identity: log.next for log in self._describe(self._away_s).logs}
         return max(0, ends.get(identity, 0) - first)
 
-    def keep(self, consumer: str, positions: Mapping[str, int]) -> None:
+    def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
         offsets = {}
         for partition, offset in positions.items():
-            identity, first = self._log(partition, offset)
+            identity, first = self._locate_partition(partition, offset)
             offsets[identity] = first + offset
         request = pb.KeepRequest(stream=self._stream, consumer=consumer, offsets=offsets)
         try:
@@ -104,7 +104,7 @@ class ServedLogSource:
         except grpc.RpcError as error:
             raise SinkError(
                 f"could not tell the events service at {self._address.target} which records of "
-                f"{self._stream} are still needed: {reason_of(error)}"
+                f"{self._stream} are still needed: {failure_reason(error)}"
             ) from error
 
     def known_columns(self) -> list[str]:
@@ -112,24 +112,24 @@ class ServedLogSource:
         return list(self._describe(self._away_s, skip_columns=False).columns)
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
-        for chunk in self._reading(partition, 0, follow=False):
+        for chunk in self._read_chunks(partition, 0, follow=False):
             yield chunk
             if chunk.span.end >= PREVIEWED_RECORDS:
                 return
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        return self._reading(partition, begin, follow=self.is_live)
+        return self._read_chunks(partition, begin, follow=self.is_live)
 
     def wait(self, timeout_s: float) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: any(feed.has_news for feed in self._feeds), timeout_s)
+            self._changed.wait_for(lambda: any(feed.can_take for feed in self._feeds), timeout_s)
 
-    def why_unread(self) -> str | None:
+    def unreadable_reason(self) -> str | None:
         with self._changed:
-            return self._away() if any(feed.is_away for feed in self._feeds) else None
+            return self._outage_message() if any(feed.is_away for feed in self._feeds) else None
 
-    def _reading(self, partition: str, begin: int, *, follow: bool) -> Iterator[EventChunk]:
-        identity, first = self._log(partition, begin)
+    def _read_chunks(self, partition: str, begin: int, *, follow: bool) -> Iterator[EventChunk]:
+        identity, first = self._locate_partition(partition, begin)
         request = pb.ReadRequest(
             stream=self._stream,
             identity=identity,
@@ -144,7 +144,7 @@ class ServedLogSource:
             while True:
                 timeout_s = _TIMEOUT_S if follow else self._away_s
                 received = feed.take(timeout_s, awaits_service=not follow)
-                for chunk in self._chunks(partition, begin, received):
+                for chunk in self._merge_into_chunks(partition, begin, received):
                     begin = chunk.span.end
                     yield chunk
                 if received:
@@ -156,14 +156,14 @@ class ServedLogSource:
                 elif feed.is_at_end:
                     return
                 else:
-                    raise SourceError(partition, begin, self._away())
+                    raise SourceError(partition, begin, self._outage_message())
         finally:
             with self._changed:
                 self._feeds.discard(feed)
             feed.close()
 
-    def _chunks(
-        self, partition: str, begin: int, received: Sequence[Received]
+    def _merge_into_chunks(
+        self, partition: str, begin: int, received: Sequence[ReceivedRecords]
     ) -> Iterator[EventChunk]:
         """Yield the received records from position `begin`, merging consecutive records into one chunk."""
         held = []
@@ -172,22 +172,22 @@ class ServedLogSource:
                 held.append(entry.records)
                 continue
             if held:
-                yield _chunk(partition, begin, held)
+                yield _build_chunk(partition, begin, held)
                 begin += sum(records.num_rows for records in held)
                 held = []
             yield from lost_chunks(partition, begin, begin + entry.lost, self._columns)
             begin += entry.lost
         if held:
-            yield _chunk(partition, begin, held)
+            yield _build_chunk(partition, begin, held)
 
     def _call_read(self, request: pb.ReadRequest, timeout: float) -> Any:
         return self._stub.Read(request, timeout=timeout, metadata=self._address.metadata)
 
-    def _log(self, partition: str, begin: int) -> tuple[str, int]:
+    def _locate_partition(self, partition: str, begin: int) -> tuple[str, int]:
         """Return the ID of the event log behind a partition, and where in that log the partition starts."""
-        found = log_of(partition)
+        found = parse_log_partition(partition)
         if found is not None and found[0] not in self._names:
-            self._find(self._away_s)
+            self._discover_logs(self._away_s)
         if found is None or found[0] not in self._names:
             raise SourceError(
                 partition,
@@ -197,7 +197,7 @@ class ServedLogSource:
             )
         return found
 
-    def _find(self, away_s: float) -> None:
+    def _discover_logs(self, away_s: float) -> None:
         for log in self._describe(away_s).logs:
             first = log.first if self._begin == "beginning" else log.next
             self._names.add(log.name, log.identity, first)
@@ -218,15 +218,15 @@ class ServedLogSource:
                 grpc.StatusCode.DEADLINE_EXCEEDED,
                 grpc.StatusCode.UNAVAILABLE,
             )
-            reason = self._away() if is_away else call.details()
+            reason = self._outage_message() if is_away else call.details()
             raise SourceError(self._stream, 0, reason) from error
         return found
 
-    def _away(self) -> str:
+    def _outage_message(self) -> str:
         return f"the events service at {self._address.target} does not respond; check that it is running"
 
 
-def _chunk(partition: str, begin: int, held: Sequence[Any]) -> EventChunk:
-    columns = concatenated(held)
+def _build_chunk(partition: str, begin: int, held: Sequence[Any]) -> EventChunk:
+    columns = concat_batches(held)
     end = begin + columns.num_rows
     return EventChunk(Span(partition, begin, end), np.arange(begin, end), columns)

@@ -6,7 +6,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from trilith.ingest import events_pb2 as pb
-from trilith.ingest.arrow import encoded, in_parts
+from trilith.ingest.arrow import serialize, split_batch
 from trilith.ingest.errors import RecordsError, StreamNameError
 from trilith.ingest.log.records import MOST_COLUMNS
 from trilith.ingest.log.retention import commit_offset
@@ -35,14 +35,14 @@ class ServedStreams:
 
         Raises StreamNameError, SourceError, CorruptSegmentError or OSError.
         """
-        source = self._source(request.stream)
+        source = self._open_source(request.stream)
         return pb.DescribeResponse(
             logs=[
                 pb.Log(
                     name=log.folder.name,
                     identity=log.identity,
-                    first=log.first,
-                    next=log.present_end().end,
+                    first=log.first_offset,
+                    next=log.durable_end().end,
                 )
                 for log in source.logs()
             ],
@@ -61,7 +61,7 @@ class ServedStreams:
             raise RecordsError(
                 f"too many columns ({len(columns):,}); request at most {MOST_COLUMNS:,}"
             )
-        source = self._source(request.stream, columns, skip_lost=request.skip_lost)
+        source = self._open_source(request.stream, columns, skip_lost=request.skip_lost)
         partition = partition_name(request.stream, request.identity, 0)
         # This is a generator, although the Source protocol does not promise that.
         chunks: Any = source.read(partition, request.offset)
@@ -72,8 +72,8 @@ class ServedStreams:
                     yield pb.ReadResponse(offset=chunk.span.begin, lost=chunk.skipped)
                 elif not chunk.is_quiet:
                     offset = chunk.span.begin
-                    for part in in_parts(chunk.columns, _MOST_BYTES):
-                        yield pb.ReadResponse(offset=offset, arrow=encoded(part))
+                    for part in split_batch(chunk.columns, _MOST_BYTES):
+                        yield pb.ReadResponse(offset=offset, arrow=serialize(part))
                         offset += part.num_rows
                 elif not is_reported:
                     yield pb.ReadResponse(offset=chunk.span.end)
@@ -83,13 +83,13 @@ class ServedStreams:
                 if is_over():
                     return
 
-    def keep(self, request: pb.KeepRequest) -> None:
+    def retain_from(self, request: pb.KeepRequest) -> None:
         """Save a consumer's offsets, so that retention keeps the records that it has not read yet."""
-        for log in self._source(request.stream).logs():
+        for log in self._open_source(request.stream).logs():
             if log.identity in request.offsets:
                 commit_offset(log.folder, request.consumer, request.offsets[log.identity])
 
-    def _source(
+    def _open_source(
         self, stream: str, columns: Sequence[str] = (), *, skip_lost: bool = False
     ) -> LogSource:
         if not is_stream_name(stream):

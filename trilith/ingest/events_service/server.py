@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.base.contexts import Running
+from trilith.base.contexts import StartStopContext
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import host_of, is_host_port, is_loopback
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
@@ -55,7 +55,7 @@ class EventsLimits:
     max_pending_bytes: int = 128 << 20
 
 
-class EventsServer(Running):
+class EventsServer(StartStopContext):
     """An in-process server of the Events service. Start and stop it from one thread.
 
     streams: The server's logs, to which this process can also append directly.
@@ -79,7 +79,7 @@ class EventsServer(Running):
         tokens: If given, every call needs one. They are required if other machines can reach the service.
         rules: What the job reads from the streams, or None if the service belongs to no job.
         """
-        _check(listen, tokens)
+        _check_listen_address(listen, tokens)
         clock, limits = clock or SystemClock(), limits or EventsLimits()
         self._stopping = threading.Event()
         self._threads: list[threading.Thread] = []
@@ -122,22 +122,25 @@ class EventsServer(Running):
         except PortUnavailableError as error:
             self.streams.close()
             raise EventsStartError(f"the events service's address {error}") from error
-        for name, run in (("retention", self._retain), ("signs of life", self._live)):
+        for name, run in (
+            ("retention", self._run_retention_loop),
+            ("signs of life", self._run_heartbeat_loop),
+        ):
             self._threads.append(threading.Thread(target=run, name=name, daemon=True))
             self._threads[-1].start()
-        self._server.health.announce(serving=True)
+        self._server.health.set_serving(serving=True)
 
     def stop(self, grace_s: float = _GRACE_S) -> None:
         """Reject new calls, finish the calls in flight, and close the streams. Idempotent."""
         self._stopping.set()
-        self._service.end_reads()
+        self._service.stop_reads()
         self._server.stop(grace_s)
         for thread in self._threads:
             thread.join()
         self.streams.close()
 
-    def _live(self) -> None:
-        self.streams.take_up()
+    def _run_heartbeat_loop(self) -> None:
+        self.streams.reopen_streams()
         is_failing = False
         while not self._stopping.wait(_SIGN_EVERY_S):
             try:
@@ -149,15 +152,15 @@ class EventsServer(Running):
             else:
                 is_failing = False
 
-    def _retain(self) -> None:
+    def _run_retention_loop(self) -> None:
         while not self._stopping.wait(_RETENTION_S):
             try:
-                self.streams.remove_old()
+                self.streams.apply_retention()
             except SinkError as error:
                 logger.warning("cannot delete old records: %s", error)
 
 
-def _check(listen: str, tokens: Sequence[TokenSource]) -> None:
+def _check_listen_address(listen: str, tokens: Sequence[TokenSource]) -> None:
     if not is_host_port(listen):
         raise SpecError(f"the events service cannot listen on {listen!r}; use the form HOST:PORT")
     if not tokens and not is_loopback(host_of(listen)):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import grpc
 import numpy as np
 
-from trilith.base.rpc.metadata import abort, bearer_token, shortened
+from trilith.base.rpc.metadata import abort_call, bearer_token, truncate_error
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest import events_pb2_grpc as pb_grpc
 from trilith.ingest.arrow import arrow_array
@@ -28,7 +28,7 @@ from trilith.ingest.errors import (
 from trilith.ingest.events_service.payload import read_records
 from trilith.ingest.events_service.screening import check_stream, is_feedback, unusable_records
 from trilith.ingest.events_service.served_streams import ServedStreams
-from trilith.ingest.log.records import storable
+from trilith.ingest.log.records import to_stored_form
 from trilith.ingest.log.streams import is_stream_name
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.clock import Clock
-    from trilith.base.rpc.tokens import Tokens
+    from trilith.base.rpc.tokens import TokenChecker
     from trilith.ingest.events_service.stream_rules import StreamRules
     from trilith.ingest.log.streams import LogStreams
 
@@ -53,7 +53,7 @@ _FEEDBACK_ONLY = "this token may only send feedback; use a token without feedbac
 
 
 class _RejectedError(Exception):
-    """A call is rejected. The arguments are those of abort(): a status, a message and an optional retry delay."""
+    """A call is rejected. The arguments are those of abort_call(): a status, a message and an optional retry delay."""
 
 
 class EventsService(pb_grpc.EventsServicer):
@@ -73,19 +73,19 @@ class EventsService(pb_grpc.EventsServicer):
         most_bytes: The limit on the total size of requests in flight. A single request is always admitted.
         most_readers: The limit on concurrent Read calls.
         """
-        self.tokens: Tokens | None = None  # the server sets its own
+        self.tokens: TokenChecker | None = None  # the server sets its own
         self._rules = rules
-        self._unread: set[str] = set()
+        self._warned_streams: set[str] = set()
         self._streams = streams
         self._served = ServedStreams(streams.folder)
         self._clock = clock
         self._most_bytes = most_bytes
         self._lock = threading.Lock()
         self._bytes = 0
-        self._readers = threading.BoundedSemaphore(most_readers)
+        self._reader_permits = threading.BoundedSemaphore(most_readers)
         self._is_ending = threading.Event()
 
-    def end_reads(self) -> None:
+    def stop_reads(self) -> None:
         """End all Read calls, which would otherwise last until their deadlines."""
         self._is_ending.set()
 
@@ -93,13 +93,16 @@ class EventsService(pb_grpc.EventsServicer):
         self, request: pb.AppendRequest, context: grpc.ServicerContext
     ) -> pb.AppendResponse:
         """Append the records of a request, durably."""
-        with self._serving(context, appends=True) as is_limited, self._room(request.ByteSize()):
+        with (
+            self._request_scope(context, appends=True) as is_limited,
+            self._reserve(request.ByteSize()),
+        ):
             return self._append(request, is_limited=is_limited)
 
     def Describe(  # noqa: N802
         self, request: pb.DescribeRequest, context: grpc.ServicerContext
     ) -> pb.DescribeResponse:
-        with self._serving(context):
+        with self._request_scope(context):
             return self._served.describe(request)
 
     def Read(  # noqa: N802
@@ -109,59 +112,61 @@ class EventsService(pb_grpc.EventsServicer):
 
         The deadline lets gRPC end the call even if the client has stopped reading.
         """
-        with self._serving(context):
+        with self._request_scope(context):
             if context.time_remaining() > _LONGEST_READ_S:
                 why = f"Read needs a deadline of at most {_LONGEST_READ_S:g} s; resume with a new call"
                 raise _RejectedError(grpc.StatusCode.INVALID_ARGUMENT, why)
 
-            def is_over() -> bool:
+            def should_stop() -> bool:
                 is_last = context.time_remaining() < _LAST_S
                 return is_last or self._is_ending.is_set() or not context.is_active()
 
-            with self._reader():
-                yield from self._served.read(request, is_over)
+            with self._acquire_reader_permit():
+                yield from self._served.read(request, should_stop)
 
     def Keep(  # noqa: N802
         self, request: pb.KeepRequest, context: grpc.ServicerContext
     ) -> pb.KeepResponse:
-        with self._serving(context):
-            self._served.keep(request)
+        with self._request_scope(context):
+            self._served.retain_from(request)
             return pb.KeepResponse()
 
     @contextmanager
-    def _serving(self, context: grpc.ServicerContext, *, appends: bool = False) -> Iterator[bool]:
+    def _request_scope(
+        self, context: grpc.ServicerContext, *, appends: bool = False
+    ) -> Iterator[bool]:
         """Turn errors into statuses, and yield whether the caller's token is limited to feedback."""
         token = bearer_token(context.invocation_metadata())
-        is_limited = self.tokens is not None and self.tokens.is_limited(token)
+        is_limited = self.tokens is not None and self.tokens.is_feedback_only(token)
         if is_limited and not appends:
-            abort(context, grpc.StatusCode.PERMISSION_DENIED, _FEEDBACK_ONLY)
+            abort_call(context, grpc.StatusCode.PERMISSION_DENIED, _FEEDBACK_ONLY)
         try:
             yield is_limited
         except _RejectedError as error:
-            abort(context, *error.args)
+            abort_call(context, *error.args)
         except (RecordsError, StreamNameError, ConsumerNameError) as error:
-            abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
+            abort_call(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except LogWriteError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), _FULL_S)
-            abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
+                abort_call(context, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), _FULL_S)
+            abort_call(context, grpc.StatusCode.UNAVAILABLE, str(error))
         except SinkError as error:
-            abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
+            abort_call(context, grpc.StatusCode.UNAVAILABLE, str(error))
         except SourceError as error:
-            abort(context, grpc.StatusCode.FAILED_PRECONDITION, error.reason)
+            abort_call(context, grpc.StatusCode.FAILED_PRECONDITION, error.reason)
         except CorruptSegmentError as error:
-            abort(context, grpc.StatusCode.DATA_LOSS, str(error))
+            abort_call(context, grpc.StatusCode.DATA_LOSS, str(error))
         except Exception:
             incident = uuid.uuid4().hex
             logger.exception("a call failed, incident %s", incident)
             why = f"internal server error; search the server's log for incident {incident}"
-            abort(context, grpc.StatusCode.INTERNAL, why)
+            abort_call(context, grpc.StatusCode.INTERNAL, why)
 
     def _append(self, request: pb.AppendRequest, *, is_limited: bool) -> pb.AppendResponse:
         records, rules = read_records(request, self._clock.now_us()), self._rules
         is_screened = request.on_unusable != pb.AppendRequest.APPEND
         if is_limited:
-            if not (is_screened and is_feedback(request.stream, storable(records), rules)):
+            if not (is_screened and is_feedback(request.stream, to_stored_form(records), rules)):
                 raise _RejectedError(grpc.StatusCode.PERMISSION_DENIED, _FEEDBACK_ONLY)
             # A high sequence number must not suppress the appends of a trusted producer.
             request.producer = request.producer and f"feedback/{request.producer}"
@@ -169,40 +174,47 @@ class EventsService(pb_grpc.EventsServicer):
             raise RecordsError(f"only the joiner writes {join.examples!r}; send feedback instead")
         response = pb.AppendResponse(records=records.num_rows)
         if is_screened and records.num_rows:
-            records = self._screened(request, records, response)
+            records = self._screen_records(request, records, response)
             if not records.num_rows:
                 return response
         log = self._streams.stream(request.stream)
         response.is_repeated = not log.append(records, request.producer, request.sequence)
         return response
 
-    def _screened(
+    def _screen_records(
         self, request: pb.AppendRequest, records: pa.RecordBatch, response: pb.AppendResponse
     ) -> pa.RecordBatch:
         """Return the records to append, and describe the unusable ones in the response. Raises RecordsError."""
         stream = request.stream
         if not is_stream_name(stream):
             raise StreamNameError(stream)
-        records = storable(records)
+        records = to_stored_form(records)
         if self._rules is not None:
             response.warning = check_stream(stream, records, self._rules, self._streams.folder)
-        if response.warning and stream not in self._unread and len(self._unread) < _MOST_WARNINGS:
-            self._unread.add(stream)
+        if (
+            response.warning
+            and stream not in self._warned_streams
+            and len(self._warned_streams) < _MOST_WARNINGS
+        ):
+            self._warned_streams.add(stream)
             logger.warning("%s", response.warning)
         found = unusable_records(stream, records, self._rules, self._clock.now_us())
         if not found:
             return records
         unusable = np.logical_or.reduce([problem.rows for problem in found])
         if request.on_unusable == pb.AppendRequest.SKIP:
-            response.skipped, response.warning = int(unusable.sum()), shortened(found[0].reason)
+            response.skipped, response.warning = (
+                int(unusable.sum()),
+                truncate_error(found[0].reason),
+            )
             return records.take(arrow_array(np.flatnonzero(~unusable)))
         if unusable.all() or not all(problem.is_quarantined for problem in found):
             raise RecordsError(f"{found[0]}; nothing was appended")
-        response.warning = shortened(f"the job will quarantine {found[0]}")
+        response.warning = truncate_error(f"the job will quarantine {found[0]}")
         return records
 
     @contextmanager
-    def _room(self, size: int) -> Iterator[None]:
+    def _reserve(self, size: int) -> Iterator[None]:
         with self._lock:
             if self._bytes and self._bytes + size > self._most_bytes:
                 why = "the events service has too many records in flight; retry in a moment"
@@ -215,11 +227,11 @@ class EventsService(pb_grpc.EventsServicer):
                 self._bytes -= size
 
     @contextmanager
-    def _reader(self) -> Iterator[None]:
-        if not self._readers.acquire(blocking=False):
+    def _acquire_reader_permit(self) -> Iterator[None]:
+        if not self._reader_permits.acquire(blocking=False):
             why = "too many clients are reading from this service; try again later"
             raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, why, _BUSY_S)
         try:
             yield
         finally:
-            self._readers.release()
+            self._reader_permits.release()

@@ -51,7 +51,7 @@ class JoinRules:
 
 
 @dataclass(frozen=True, slots=True)
-class Unjoined:
+class UnjoinedStream:
     """A stream of user feedback that this job does not join with impressions.
 
     Appends to the stream are rejected, unless another job joins it and keeps state in `joiner_state`.
@@ -75,11 +75,11 @@ class StreamRules:
     join: JoinRules | None = None
     other_streams: frozenset[str] = frozenset()
     misplaced: Mapping[str, str] = field(default_factory=dict)
-    unjoined: Unjoined | None = None
+    unjoined: UnjoinedStream | None = None
     updates: UpdateRule | None = None
 
     @property
-    def read(self) -> list[str]:
+    def read_streams(self) -> list[str]:
         """The streams that the job reads."""
         joined = [] if self.join is None else [self.join.actions, self.join.impressions]
         return joined if self.source is None else [*joined, self.source.stream]

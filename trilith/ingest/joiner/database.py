@@ -37,7 +37,7 @@ class Database:
         # A transaction of a temporary file reads from hundreds of places.
         self._remap_every = 1 if is_temporary else 128
         size = _FIRST_MAP_BYTES // (64 if is_temporary else 1)
-        with self._explained(is_writing=is_temporary):
+        with self._translate_errors(is_writing=is_temporary):
             if is_temporary:
                 file.unlink(missing_ok=True)
             self._environment: Any = lmdb.open(
@@ -55,9 +55,12 @@ class Database:
         self._environment.close()
 
     @contextmanager
-    def reading(self) -> Iterator[Any]:
+    def read_transaction(self) -> Iterator[Any]:
         """Begin a read-only transaction."""
-        with self._explained(is_writing=False), self._begin(write=False) as transaction:
+        with (
+            self._translate_errors(is_writing=False),
+            self._begin_transaction(write=False) as transaction,
+        ):
             yield transaction
 
     def write(self, change: Callable[[Any], T]) -> T:
@@ -65,15 +68,15 @@ class Database:
 
         change: takes the transaction. It is called again if the map was too small.
         """
-        with self._explained(is_writing=True):
+        with self._translate_errors(is_writing=True):
             while True:
                 try:
-                    with self._begin(write=True) as transaction:
+                    with self._begin_transaction(write=True) as transaction:
                         return change(transaction)
                 except lmdb.MapFullError:
                     self._environment.set_mapsize(2 * self._environment.info()["map_size"])
 
-    def _begin(self, *, write: bool) -> Any:
+    def _begin_transaction(self, *, write: bool) -> Any:
         self._transactions += 1
         if self._transactions % self._remap_every == 0:
             # Remap the file to release the pages that were read, which count toward resident memory.
@@ -81,7 +84,7 @@ class Database:
         return self._environment.begin(write=write, buffers=self._is_temporary)
 
     @contextmanager
-    def _explained(self, *, is_writing: bool) -> Iterator[None]:
+    def _translate_errors(self, *, is_writing: bool) -> Iterator[None]:
         try:
             yield
         except lmdb.MemoryError as error:
@@ -101,7 +104,7 @@ class Database:
 
 def keys_between(transaction: Any, first: bytes, last: bytes) -> list[bytes]:
     """Return the keys from `first` to `last`, inclusive. In a temporary file, prefetch their pages."""
-    cursor, block = transaction.cursor(), 0
+    cursor, block = transaction.read_cursor(), 0
     keys: list[bytes] = []
     for key in cursor.iternext(keys=True, values=False) if cursor.set_range(first) else ():
         if (copied := bytes(key)) > last:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import arrow_array, encoded
+from trilith.ingest.arrow import arrow_array, serialize
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, INTERNAL
 
 if TYPE_CHECKING:
@@ -31,13 +31,13 @@ KNOWN, SHOWN_AT, OFFSET, OLDEST = COLUMNS = tuple(
 NOT_YET, NONE_LEFT = -1, int(np.iinfo(np.int64).max)
 
 
-def with_columns(records: pa.RecordBatch, *values: I64) -> pa.RecordBatch:
+def with_delays(records: pa.RecordBatch, *values: I64) -> pa.RecordBatch:
     """Append the values of the first COLUMNS to the records."""
     names = [*records.schema.names, *COLUMNS[: len(values)]]
     return pa.RecordBatch.from_arrays([*records.columns, *map(arrow_array, values)], names=names)
 
 
-def column_of(records: pa.RecordBatch, name: str) -> I64:
+def delay_column(records: pa.RecordBatch, name: str) -> I64:
     """Return one of COLUMNS. A batch without rows need not have it."""
     if not records.num_rows:
         return np.empty(0, np.int64)
@@ -45,7 +45,7 @@ def column_of(records: pa.RecordBatch, name: str) -> I64:
     return values
 
 
-class _Run(NamedTuple):
+class _SortedRun(NamedTuple):
     """The waiting records of one chunk, sorted by arrival time. The first two fields order the heap."""
 
     next_us: int
@@ -55,10 +55,10 @@ class _Run(NamedTuple):
     ties: U64
     places: I64
 
-    def part(self, rows: slice) -> _Run:
+    def slice(self, rows: slice) -> _SortedRun:
         """Return a view of a non-empty range of the records."""
         known_us, ties, places = self.known_us[rows], self.ties[rows], self.places[rows]
-        return _Run(int(known_us[0]), self.first_offset, self.segment, known_us, ties, places)
+        return _SortedRun(int(known_us[0]), self.first_offset, self.segment, known_us, ties, places)
 
 
 class WaitingRecords:
@@ -67,12 +67,12 @@ class WaitingRecords:
     def __init__(self) -> None:
         from trilith.ingest.joiner.segments import Segments
 
-        self._segments = Segments(self._load)
-        self._runs: list[_Run] = []
+        self._segments = Segments(self._load_segment)
+        self._runs: list[_SortedRun] = []
         self._resources = ExitStack()
         self._folder: Path | None = None
         # The first segment that is not on disk.
-        self._saved = 0
+        self._first_unsaved = 0
 
     def close(self) -> None:
         self._resources.close()
@@ -82,12 +82,14 @@ class WaitingRecords:
     ) -> None:
         """Hold records until `known_us`. Labels that arrive at the same time are ordered by `ties`."""
         if records.num_rows:
-            segment, begin = self._segments.add(with_columns(records, known_us, shown_us, offsets))
+            segment, begin = self._segments.add(with_delays(records, known_us, shown_us, offsets))
             order = np.argsort(known_us, kind="stable")
             head = int(known_us[order[0]]), int(offsets[0]), segment
-            heapq.heappush(self._runs, _Run(*head, known_us[order], ties[order], begin + order))
+            heapq.heappush(
+                self._runs, _SortedRun(*head, known_us[order], ties[order], begin + order)
+            )
 
-    def release(self, until_us: int, memory_bytes: int) -> Iterator[pa.RecordBatch]:
+    def take_due(self, until_us: int, memory_bytes: int) -> Iterator[pa.RecordBatch]:
         """Yield the records whose labels arrive by `until_us`, in that order and with all COLUMNS.
 
         The records that still wait are moved to disk if they take more than `memory_bytes`.
@@ -107,33 +109,33 @@ class WaitingRecords:
                 if until_us == NONE_LEFT and own.stop >= len(order):
                     before[-1] = NONE_LEFT
                 yield rows.append_column(OLDEST, arrow_array(before))
-                self._spill(memory_bytes)
-        self._spill(memory_bytes)
+                self._spill_to_disk(memory_bytes)
+        self._spill_to_disk(memory_bytes)
 
-    def _take_due(self, until_us: int) -> Iterator[_Run]:
+    def _take_due(self, until_us: int) -> Iterator[_SortedRun]:
         while self._runs and self._runs[0].next_us <= until_us:
             run = heapq.heappop(self._runs)
             count = int(np.searchsorted(run.known_us, until_us, "right"))
-            yield run.part(slice(count))
+            yield run.slice(slice(count))
             if count < len(run.places):
-                heapq.heappush(self._runs, run.part(slice(count, None)))
+                heapq.heappush(self._runs, run.slice(slice(count, None)))
 
-    def _spill(self, memory_bytes: int) -> None:
-        for number in self._segments.take_gone():
-            if number < self._saved:
-                self._file(number).unlink(missing_ok=True)
+    def _spill_to_disk(self, memory_bytes: int) -> None:
+        for number in self._segments.take_released():
+            if number < self._first_unsaved:
+                self._segment_path(number).unlink(missing_ok=True)
         if self._segments.n_bytes > memory_bytes:
-            for number, rows in self._segments.full(self._saved):
-                self._file(number).write_bytes(encoded(rows))
-            self._saved = self._segments.newest
-            self._segments.forget(memory_bytes)
+            for number, rows in self._segments.full_segments(self._first_unsaved):
+                self._segment_path(number).write_bytes(serialize(rows))
+            self._first_unsaved = self._segments.newest
+            self._segments.evict(memory_bytes)
 
-    def _load(self, number: int) -> pa.RecordBatch:
+    def _load_segment(self, number: int) -> pa.RecordBatch:
         # Mapped, because labels in random order take a few rows from each of many segments.
-        with pa.memory_map(str(self._file(number))) as file:
+        with pa.memory_map(str(self._segment_path(number))) as file:
             return pa.ipc.open_stream(file).read_next_batch()
 
-    def _file(self, number: int) -> Path:
+    def _segment_path(self, number: int) -> Path:
         if self._folder is None:
             folder = tempfile.TemporaryDirectory(prefix="trilith-waiting-")
             self._folder = Path(self._resources.enter_context(folder))

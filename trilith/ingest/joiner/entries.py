@@ -17,8 +17,8 @@ from trilith.ingest.kernels.joining import (
     NEVER,
     choose_actions,
     count_actions,
-    entries_of,
-    link,
+    ensure_entries,
+    link_actions,
     set_due,
     take_due,
 )
@@ -55,7 +55,7 @@ class ChosenActions(NamedTuple):
     delays_us: I64
 
     @property
-    def found(self) -> npt.NDArray[np.bool_]:
+    def is_found(self) -> npt.NDArray[np.bool_]:
         """Whether an action was selected, bool[n, k]."""
         return self.delays_us >= 0
 
@@ -90,7 +90,7 @@ class JoinEntries:
         self.phase: U8 = np.empty(_FEWEST, np.uint8)
         self._heads: I32 = np.empty(_FEWEST, np.int32)
         self._slots: I32 = np.full(2 * _FEWEST, -1, np.int32)
-        self._bounds_us: I64 = np.full(_blocks(_FEWEST), NEVER, np.int64)
+        self._bounds_us: I64 = np.full(_block_count(_FEWEST), NEVER, np.int64)
         self._actions = _Actions()
 
     @property
@@ -98,25 +98,25 @@ class JoinEntries:
         return self._actions.used
 
     @property
-    def n_bytes(self) -> int:
+    def size_bytes(self) -> int:
         return self._size * _ENTRY_BYTES
 
     def reserve(self, n: int) -> None:
         """Reserve space so that the next n new keys do not renumber the entries."""
         if self.used + n > self._size:
-            self._make_room(n)
+            self._ensure_capacity(n)
 
-    def find(self, keys: U64) -> I32:
+    def find_or_create(self, keys: U64) -> I32:
         """Return the entry index of each key (uint64[n, 2]), and create entries for new keys."""
         self.reserve(len(keys))
         for rows in self._parked.take(keys) if self._parked else ():
-            self._recall(rows)
+            self._unpark(rows)
         return self._find_in_memory(keys)
 
     def _find_in_memory(self, keys: U64) -> I32:
         found = np.empty(len(keys), np.int32)
         begin = self.used
-        self.used = int(entries_of(self._slots, self.low, self.high, begin, keys, found))
+        self.used = int(ensure_entries(self._slots, self.low, self.high, begin, keys, found))
         new = slice(begin, self.used)
         self.shown_us[new] = NOT_SHOWN
         self.due_us[new] = NEVER
@@ -131,7 +131,7 @@ class JoinEntries:
         """Return the distinct entries in the order of their arrival."""
         return entries[np.unique(self.serial[entries], return_index=True)[1]]
 
-    def first_of_each(self, entries: I32) -> I64:
+    def first_new_indices(self, entries: I32) -> I64:
         """Return the index of the first occurrence of each entry that has no impression yet."""
         new = np.flatnonzero(self.shown_us[entries] == NOT_SHOWN)
         own, places = entries[new], self.places
@@ -144,8 +144,8 @@ class JoinEntries:
         """Add saved impressions, an array of ROW, to the entries of their actions. Return the entries."""
         # A key that was reused after its impression had ended belongs to the unfinished impression.
         rows = rows.take(np.argsort(rows["phase"] == ENDED, kind="stable"))
-        entries = self.find(np.stack([rows["low"], rows["high"]], axis=1))
-        first = self.first_of_each(entries)
+        entries = self.find_or_create(np.stack([rows["low"], rows["high"]], axis=1))
+        first = self.first_new_indices(entries)
         entries, rows = entries[first], rows.take(first)
         for name in _FIELDS:
             getattr(self, name)[entries] = rows[name]
@@ -155,19 +155,21 @@ class JoinEntries:
     def add_actions(self, entries: I32, labels: U8, values: F64, times_us: I64) -> None:
         """Store user actions, each with the index of its (request, item) entry and of its label."""
         begin = self._actions.add(entries, labels, values, times_us)
-        link(self._heads, self._actions.following, self._actions.owners, begin, self.actions)
+        link_actions(
+            self._heads, self._actions.following, self._actions.owners, begin, self.actions
+        )
 
     def set_due(self, entries: I32, times_us: I64) -> None:
         """Set the event time at which each entry is next processed, replacing the previous value."""
         set_due(self.due_us, self._bounds_us, entries, times_us)
 
-    def reach_us(self, until_us: int, most: int) -> int:
+    def due_cutoff_us(self, until_us: int, most: int) -> int:
         """Return the latest time, up to `until_us`, at which no more than about `most` entries are due."""
-        while self._recall_due(until_us := self._reach_in_memory_us(until_us, most)):
+        while self._unpark_due(until_us := self._in_memory_horizon_us(until_us, most)):
             pass
         return until_us
 
-    def _reach_in_memory_us(self, until_us: int, most: int) -> int:
+    def _in_memory_horizon_us(self, until_us: int, most: int) -> int:
         # The earliest few blocks give a bound that rules out most other blocks.
         for count in (2 + (most >> BLOCK_BITS), None):
             blocks = np.flatnonzero(self._bounds_us <= until_us)
@@ -180,7 +182,7 @@ class JoinEntries:
 
     def take_due(self, until_us: int) -> I32:
         """Return the entries that are due by `until_us`, in the order of arrival, and clear their due times."""
-        while self._recall_due(until_us):
+        while self._unpark_due(until_us):
             pass
         found = np.empty(self.used, np.int32)
         n = int(take_due(self.due_us, self._bounds_us, self.used, until_us, found))
@@ -191,7 +193,7 @@ class JoinEntries:
         reach_us = None
         while reach_us != until_us:
             self.reserve(0)
-            reach_us = self.reach_us(until_us, _FEWEST)
+            reach_us = self.due_cutoff_us(until_us, _FEWEST)
             yield self.take_due(reach_us)
 
     def has_actions(self, entries: I32) -> npt.NDArray[np.bool_]:
@@ -205,7 +207,9 @@ class JoinEntries:
         count_actions(entries, self._heads, actions.following, actions.times_us, counts, latest_us)
         return counts, latest_us
 
-    def choose(self, entries: I32, windows_us: I64, early_us: Int, keeps: U8) -> ChosenActions:
+    def select_actions(
+        self, entries: I32, windows_us: I64, early_us: Int, keeps: U8
+    ) -> ChosenActions:
         """Select the user action that determines each label. Every entry must have an impression."""
         shape = (len(entries), len(windows_us))
         chosen = ChosenActions(np.empty(shape, np.float64), np.empty(shape, np.int64))
@@ -226,13 +230,13 @@ class JoinEntries:
         )
         return chosen
 
-    def _recall_due(self, until_us: int) -> bool:
+    def _unpark_due(self, until_us: int) -> bool:
         rows = self._parked.take_due(until_us, _FEWEST) if self._parked else None
         if rows is not None:
-            self._recall(rows)
+            self._unpark(rows)
         return rows is not None
 
-    def _recall(self, rows: np.ndarray) -> None:
+    def _unpark(self, rows: np.ndarray) -> None:
         """Add parked entries and their actions to memory, without renumbering the other entries."""
         is_action = rows["phase"] == _ACTION
         own, acted = rows.compress(~is_action), rows.compress(is_action)
@@ -246,7 +250,7 @@ class JoinEntries:
         values = acted["serial"].view(np.float64)
         self.add_actions(found[is_action], acted["places"], values, acted["shown_us"])
 
-    def _park(self, parked: ParkedRows, entries: I32) -> None:
+    def _park_on_disk(self, parked: ParkedRows, entries: I32) -> None:
         """Move entries and their actions to disk. Their places in memory count as finished."""
         requests = self.high[entries].astype(np.uint16)
         is_small = np.bincount(requests)[requests] <= _LARGEST_REQUEST
@@ -264,14 +268,14 @@ class JoinEntries:
         parked.add(rows)
         self.phase[entries] = ENDED
 
-    def _make_room(self, wanted: int) -> None:
+    def _ensure_capacity(self, wanted: int) -> None:
         """Drop finished joins from the table. If that frees too little space, grow it or park entries."""
         live = np.flatnonzero(self.phase[: self.used] != ENDED).astype(np.int32)
         if self._parked and 3 * (len(live) + wanted) > 2 * self._limit:
             # The newest entries stay, because most actions follow their impression closely.
             older = live[: -self._limit // 4]
             for at in range(0, len(older), _PARKED_AT_ONCE):
-                self._park(self._parked, older[at : at + _PARKED_AT_ONCE])
+                self._park_on_disk(self._parked, older[at : at + _PARKED_AT_ONCE])
             live, self._size = live[self.phase[live] != ENDED], self._limit
         # Leave a third of the space free, which amortizes the renumbering.
         while 3 * (len(live) + wanted) > 2 * self._size:
@@ -286,7 +290,7 @@ class JoinEntries:
         number = np.full(self.used, -1, np.int32)
         number[live] = np.arange(len(live), dtype=np.int32)
         for name in _FIELDS:
-            setattr(self, name, _kept(getattr(self, name), live, size))
+            setattr(self, name, _compact_array(getattr(self, name), live, size))
         self._heads = np.full(size, -1, np.int32)
         self.used = len(live)
         n_slots = len(self._slots)
@@ -294,14 +298,14 @@ class JoinEntries:
             n_slots *= 2
         self._slots = np.full(n_slots, -1, np.int32)
         keys = np.stack([self.low[: self.used], self.high[: self.used]], axis=1)
-        entries_of(self._slots, self.low, self.high, 0, keys, np.empty(self.used, np.int32))
-        self._bounds_us = np.full(_blocks(size), NEVER, np.int64)
+        ensure_entries(self._slots, self.low, self.high, 0, keys, np.empty(self.used, np.int32))
+        self._bounds_us = np.full(_block_count(size), NEVER, np.int64)
         if self.used:
             starts = np.arange(0, self.used, 1 << BLOCK_BITS)
             least = np.minimum.reduceat(self.due_us[: self.used], starts)
             self._bounds_us[: len(least)] = least
         self._actions.renumber(number)
-        link(self._heads, self._actions.following, self._actions.owners, 0, self.actions)
+        link_actions(self._heads, self._actions.following, self._actions.owners, 0, self.actions)
 
 
 class _Actions:
@@ -336,15 +340,15 @@ class _Actions:
 
     def _resize(self, kept: slice | I64, size: int) -> None:
         for name in ("owners", "following", "labels", "values", "times_us"):
-            setattr(self, name, _kept(getattr(self, name), kept, size))
+            setattr(self, name, _compact_array(getattr(self, name), kept, size))
 
 
-def _kept(values: npt.NDArray[Any], kept: Any, size: int) -> npt.NDArray[Any]:
+def _compact_array(values: npt.NDArray[Any], kept: Any, size: int) -> npt.NDArray[Any]:
     chosen = values[kept]
     resized = np.empty(size, values.dtype)
     resized[: len(chosen)] = chosen
     return resized
 
 
-def _blocks(size: int) -> int:
+def _block_count(size: int) -> int:
     return (size >> BLOCK_BITS) + 1

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import arrow_array, concatenated
+from trilith.ingest.arrow import arrow_array, concat_batches
 from trilith.ingest.joiner.spec import CORRECTS, MOST_WEIGHT, SCORE, TIME, WEIGHT
 from trilith.ingest.stream.events import ACTED, ACTION_DELAY, COUNTER, NOT, SHOWN
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.numbers import parse_numbers
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.model.columns.arrow import Column
 
 
-def examples_of(
+def build_examples(
     impressions: pa.RecordBatch,
     spec: JoinSpec,
     chosen: ChosenActions,
@@ -33,30 +33,30 @@ def examples_of(
     rows = impressions
     columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
     for number, label in enumerate(spec.labels):
-        found, is_reported = chosen.found[:, number], reported[:, number]
+        found, is_reported = chosen.is_found[:, number], reported[:, number]
         if label.keep == "occurred":
-            columns[label.name] = _masked(found.astype(np.int8), is_reported)
+            columns[label.name] = _null_unreported(found.astype(np.int8), is_reported)
         else:
-            columns[label.name] = _masked(chosen.values[:, number], is_reported & found)
+            columns[label.name] = _null_unreported(chosen.values[:, number], is_reported & found)
         if label.delay:
             delays_us = chosen.delays_us[:, number]
-            columns[f"{label.name}_delay_us"] = _masked(delays_us, is_reported & found)
-    if spec.corrects:
+            columns[f"{label.name}_delay_us"] = _null_unreported(delays_us, is_reported & found)
+    if spec.emits_corrections:
         columns[CORRECTS] = arrow_array(np.full(rows.num_rows, corrects))
         if SCORE in columns:
-            columns[WEIGHT] = _weights(columns, corrects=corrects)
+            columns[WEIGHT] = _example_weights(columns, corrects=corrects)
     if spec.tallied is not None:
         columns[COUNTER] = pa.repeat(NOT, rows.num_rows)
     return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
 
 
-def counters_of(
+def counter_records(
     impressions: pa.RecordBatch, spec: JoinSpec, chosen: ChosenActions, at_us: I64, *, shown: bool
 ) -> DueExamples:
     """Build records that only update statistics, for impressions if `shown` or else for actions."""
     names = [name for name in impressions.schema.names if name in (spec.tallied or ())]
     reported = np.ones(chosen.delays_us.shape, np.bool_)
-    rows = examples_of(impressions.select(names), spec, chosen, reported, corrects=False)
+    rows = build_examples(impressions.select(names), spec, chosen, reported, corrects=False)
     columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
     columns[TIME] = arrow_array(at_us)
     columns[COUNTER] = pa.repeat(SHOWN if shown else ACTED, rows.num_rows)
@@ -74,7 +74,7 @@ class DueExamples(NamedTuple):
     at_us: I64
 
 
-def in_order(found: Sequence[DueExamples]) -> pa.RecordBatch | None:
+def merge_by_due_time(found: Sequence[DueExamples]) -> pa.RecordBatch | None:
     """Merge non-empty batches of examples, sorted by the time each is due. Return None if there are none."""
     if not found:
         return None
@@ -88,28 +88,32 @@ def in_order(found: Sequence[DueExamples]) -> pa.RecordBatch | None:
             last_us = firsts[at]
         groups[-1].append(at)
         last_us = max(last_us, int(found[at].at_us.max()))
-    return concatenated([_merged([found[at] for at in sorted(group)]) for group in groups])
+    return concat_batches(
+        [_concat_and_sort([found[at] for at in sorted(group)]) for group in groups]
+    )
 
 
-def _merged(found: Sequence[DueExamples]) -> pa.RecordBatch:
-    rows = concatenated([part.rows for part in found])
+def _concat_and_sort(found: Sequence[DueExamples]) -> pa.RecordBatch:
+    rows = concat_batches([part.rows for part in found])
     at_us = np.concatenate([part.at_us for part in found])
     if (at_us[1:] >= at_us[:-1]).all():
         return rows
     return rows.take(arrow_array(np.argsort(at_us, kind="stable")))
 
 
-def _weights(columns: Mapping[str, Column], *, corrects: bool) -> Column:
+def _example_weights(columns: Mapping[str, Column], *, corrects: bool) -> Column:
     """Return the example weights (see JoinSpec), including any weight that the impressions have."""
     own = columns.get(WEIGHT)
-    weights = np.ones(len(columns[SCORE])) if own is None else numbers_of(own).values
+    weights = np.ones(len(columns[SCORE])) if own is None else parse_numbers(own).values
     if corrects:
-        scores = np.clip(np.nan_to_num(numbers_of(columns[SCORE]).values), 0.0, 1 - 1 / MOST_WEIGHT)
+        scores = np.clip(
+            np.nan_to_num(parse_numbers(columns[SCORE]).values), 0.0, 1 - 1 / MOST_WEIGHT
+        )
         weights = weights / (1.0 - scores)
     return arrow_array(weights.astype(np.float32))
 
 
-def _masked(values: Any, reported: Bool) -> Column:
+def _null_unreported(values: Any, reported: Bool) -> Column:
     if reported.all():
         return arrow_array(values)
     masked: Any = pa.array(values, mask=~reported)

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from trilith.ingest.joiner.recent_times import RecentTimes
-from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, event_times, without_times_after
+from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, event_times, null_future_times
 from trilith.ingest.stream.clock_errors import LEAST_NEIGHBOURS
-from trilith.ingest.stream.events import recognise
+from trilith.ingest.stream.events import match_partitions
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class SharedSource(Protocol):
 
     has_new_partitions: bool
 
-    def own(self, chunk: EventChunk) -> EventChunk:
+    def filter_owned(self, chunk: EventChunk) -> EventChunk:
         """Return the chunk with only the records assigned to this joiner. Raises SourceError."""
         ...
 
@@ -103,17 +103,17 @@ class _Partition:
     recent: RecentTimes = field(default_factory=RecentTimes)
 
     @property
-    def quiet_s(self) -> float:
+    def idle_time_s(self) -> float:
         """How long the partition has been idle, in seconds."""
         return 0.0 if self.quiet_from_s is None else self.listened_s - self.quiet_from_s
 
-    def reached_us(self, idle_s: float) -> int:
+    def watermark_us(self, idle_s: float) -> int:
         """Return the event time up to which the partition has been read, apart from late records."""
-        is_idle = self.quiet_s >= idle_s
+        is_idle = self.idle_time_s >= idle_s
         reached_us = max(self.newest_us, self.vouched_us) if is_idle else self.newest_us
         return reached_us - sum(pause.length_us for pause in self.pauses)
 
-    def hear(self, response: _Poll) -> None:
+    def record_response(self, response: _Poll) -> None:
         passed_s, self.responded_s = response.responded_s - self.responded_s, response.responded_s
         self.listened_s += min(passed_s, _MOMENT_S)
         if passed_s > _MOMENT_S:
@@ -121,7 +121,7 @@ class _Partition:
             self.pauses.append(
                 _Pause(length_us, max(self.newest_us, response.taken_us) + length_us)
             )
-        if response.chunk.is_quiet:
+        if response.chunk.is_idle_marker:
             self.vouched_us = response.taken_us
             if self.quiet_from_s is None:
                 self.quiet_from_s = self.listened_s
@@ -129,7 +129,7 @@ class _Partition:
             self.next, self.quiet_from_s = response.chunk, None
         for pause in self.pauses:
             if pause.until_s is None and (
-                response.chunk.is_quiet or self.newest_us >= pause.past_us
+                response.chunk.is_idle_marker or self.newest_us >= pause.past_us
             ):
                 pause.until_s = self.listened_s + _AGAIN_S
         self.pauses = [
@@ -185,11 +185,11 @@ class JoinInputs:
         self._caught_up: set[tuple[str, str]] = set()
         self._partitions: dict[tuple[str, str], _Partition] = {}
         for stream, source in sources.items():
-            recognise(source, self._positions[stream])
+            match_partitions(source, self._positions[stream])
         self.newest_us = newest_us
         self._is_established = newest_us > BEFORE_ALL
         self._polled_at_s = clock.monotonic_s()
-        self._look()
+        self._discover_partitions()
 
     @property
     def positions(self) -> dict[str, Positions]:
@@ -197,7 +197,7 @@ class JoinInputs:
         return {name: dict(positions) for name, positions in self._positions.items()}
 
     @property
-    def have_ended(self) -> bool:
+    def all_ended(self) -> bool:
         """Whether all partitions have ended."""
         return all(
             partition.has_ended and partition.next is None
@@ -205,12 +205,12 @@ class JoinInputs:
         )
 
     @property
-    def latest_us(self) -> int:
+    def max_time_us(self) -> int:
         """The latest acceptable event time: the current time plus the allowed clock skew."""
         return self._clock.now_us() + self._max_ahead_us
 
     @property
-    def held_back_s(self) -> float:
+    def watermark_delay_s(self) -> float:
         """The number of seconds by which the watermark is delayed because partitions recently stalled."""
         held = (
             sum(pause.length_us for pause in partition.pauses)
@@ -225,26 +225,26 @@ class JoinInputs:
 
     def take(self, timeout_s: float) -> StreamChunk | None:
         """Return the next chunk, or None on timeout. Raises SourceError if a partition is unreadable."""
-        found = self._next(self._clock.monotonic_s() + timeout_s)
+        found = self._wait_for_chunk(self._clock.monotonic_s() + timeout_s)
         # Check afterwards, so that partitions created during a pause are known before its records are used.
         is_due = self._clock.monotonic_s() >= self._polled_at_s + _POLL_EVERY_S
         if is_due or any(source.has_new_partitions for source in self._shared.values()):
-            self._look()
+            self._discover_partitions()
         return found
 
-    def _next(self, deadline_s: float) -> StreamChunk | None:
+    def _wait_for_chunk(self, deadline_s: float) -> StreamChunk | None:
         self._has_responded.clear()
-        found = self._ready()
-        if found is not None or self.have_ended:
+        found = self._next_ready_chunk()
+        if found is not None or self.all_ended:
             return found
         self._has_responded.wait(deadline_s - self._clock.monotonic_s())
-        return self._ready()
+        return self._next_ready_chunk()
 
-    def _ready(self) -> StreamChunk | None:
+    def _next_ready_chunk(self) -> StreamChunk | None:
         """Return a chunk of the partition that is furthest behind and has records, if there is one."""
         for partition in self._partitions.values():
             for _ in range(_DEPTH):  # empty polls may precede the records
-                if not self._fill(partition, 0.0):
+                if not self._process_next_poll(partition, 0.0):
                     break
         by_age = sorted(
             (partition for partition in self._partitions.values() if not partition.has_ended),
@@ -253,9 +253,11 @@ class JoinInputs:
         for partition in by_age:
             if partition.next is None and (partition.stream, partition.name) not in self._caught_up:
                 # This partition lags the others and is still being read.
-                self._fill(partition, _TIMEOUT_S if partition.quiet_from_s is None else 0.0)
+                self._process_next_poll(
+                    partition, _TIMEOUT_S if partition.quiet_from_s is None else 0.0
+                )
             if partition.next is not None:
-                return self._taken(partition, partition.next)
+                return self._consume_chunk(partition, partition.next)
         return None
 
     def watermark_us(self) -> int:
@@ -263,25 +265,25 @@ class JoinInputs:
         going = [partition for partition in self._partitions.values() if not partition.has_ended]
         if not going:
             return AFTER_ALL
-        reached_us = min(partition.reached_us(self._idle_s) for partition in going)
-        quiet_s = min(partition.quiet_s for partition in going)
+        reached_us = min(partition.watermark_us(self._idle_s) for partition in going)
+        quiet_s = min(partition.idle_time_s for partition in going)
         passed_us = int(quiet_s * 1e6) if quiet_s >= self._idle_s else 0
         return reached_us + passed_us - self._lateness_us
 
-    def _look(self) -> None:
+    def _discover_partitions(self) -> None:
         self._polled_at_s = self._clock.monotonic_s()
         for stream, source in self._sources.items():
             for name in source.partitions():
                 if (stream, name) not in self._partitions:
                     begin = self._positions[stream].setdefault(name, 0)
-                    chunks = Prefetcher(self._answers(stream, name, begin), _DEPTH)
+                    chunks = Prefetcher(self._poll_partition(stream, name, begin), _DEPTH)
                     away_us = self._away_us
                     pauses = [_Pause(away_us, self.newest_us + away_us)] if away_us else []
                     self._partitions[stream, name] = _Partition(
                         stream, name, chunks, self._polled_at_s, pauses
                     )
 
-    def _fill(self, partition: _Partition, timeout_s: float) -> bool:
+    def _process_next_poll(self, partition: _Partition, timeout_s: float) -> bool:
         """Process a partition's next poll, unless it has records waiting. Return whether there was one."""
         if partition.next is not None or partition.has_ended:
             return False
@@ -292,40 +294,42 @@ class JoinInputs:
             return False
         if found is IDLE:
             return False
-        partition.hear(found)
+        partition.record_response(found)
         return True
 
-    def _taken(self, partition: _Partition, chunk: EventChunk) -> StreamChunk:
+    def _consume_chunk(self, partition: _Partition, chunk: EventChunk) -> StreamChunk:
         partition.next = None
         if chunk.written_us is not None:
             # A time that was too far ahead when it was written stays invalid, however late it is read.
             latest_us = chunk.written_us + self._max_ahead_us
-            chunk = replace(chunk, columns=without_times_after(chunk.columns, latest_us))
+            chunk = replace(chunk, columns=null_future_times(chunk.columns, latest_us))
         self._positions[partition.stream][partition.name] = chunk.span.end
-        times_us, usable = event_times(chunk.columns, self.latest_us)
+        times_us, usable = event_times(chunk.columns, self.max_time_us)
         reached_us = self.newest_us if self._is_established else None
-        newest_us = partition.recent.newest(times_us[usable], reached_us, self._clock.now_us())
+        newest_us = partition.recent.add_times(times_us[usable], reached_us, self._clock.now_us())
         self._is_established |= partition.recent.records >= LEAST_NEIGHBOURS
         partition.newest_us = max(partition.newest_us, newest_us)
         self.newest_us = max(self.newest_us, partition.newest_us)
         shared = self._shared.get(partition.stream)
-        return StreamChunk(partition.stream, chunk if shared is None else shared.own(chunk))
+        return StreamChunk(
+            partition.stream, chunk if shared is None else shared.filter_owned(chunk)
+        )
 
-    def _answers(self, stream: str, partition: str, begin: int) -> Iterator[_Poll]:
+    def _poll_partition(self, stream: str, partition: str, begin: int) -> Iterator[_Poll]:
         source = self._sources[stream]
         taken_us, quiet_polls = self.newest_us, 1
         for chunk in source.read(partition, begin):
             if self._closed.is_set():
                 return  # a silent source never yields, so its thread must stop here
-            mark = self._caught_up.add if chunk.is_quiet else self._caught_up.discard
+            mark = self._caught_up.add if chunk.is_idle_marker else self._caught_up.discard
             mark((stream, partition))
             if not chunk.is_silent:
                 yield _Poll(chunk, self._clock.monotonic_s(), taken_us)
                 self._has_responded.set()
-            if chunk.is_quiet:
+            if chunk.is_idle_marker:
                 wait = getattr(source, "wait", None)
                 if self._rest_s and not quiet_polls:
                     self._closed.wait(self._rest_s)
                 elif wait is not None:
                     wait(_WAIT_S if quiet_polls < _IDLE_POLLS else _IDLE_WAIT_S)
-            taken_us, quiet_polls = self.newest_us, quiet_polls + 1 if chunk.is_quiet else 0
+            taken_us, quiet_polls = self.newest_us, quiet_polls + 1 if chunk.is_idle_marker else 0

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import arrow_array, where, without_views
+from trilith.ingest.arrow import arrow_array, filter_rows, without_views
 from trilith.ingest.joiner.entries import ENDED, NOT_SHOWN, WAITING, WRITTEN, JoinEntries
-from trilith.ingest.joiner.examples import in_order
-from trilith.ingest.joiner.keys import in_part, is_request, keys_of
+from trilith.ingest.joiner.examples import merge_by_due_time
+from trilith.ingest.joiner.keys import compute_join_keys, joiner_key_mask, request_key_mask
 from trilith.ingest.joiner.labeler import Labeler
 from trilith.ingest.joiner.records import (
     AFTER_ALL,
@@ -29,10 +29,10 @@ from trilith.ingest.joiner.records import (
     JoinCounts,
     NewActions,
     NewImpressions,
-    actions_for,
     event_times,
-    reports_in,
-    unused_in,
+    extract_actions,
+    shown_reports,
+    unused_reports,
 )
 from trilith.ingest.joiner.reports import HeldCandidates
 from trilith.ingest.joiner.segments import Segments
@@ -40,7 +40,7 @@ from trilith.ingest.joiner.spec import PLANNED, REPORT, UNUSED
 from trilith.ingest.joiner.written_keys import WrittenKeys
 from trilith.ingest.kernels.joining import NEVER
 from trilith.model.columns.arrow import nulls
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.numbers import parse_numbers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -66,7 +66,7 @@ _AMOUNT = (
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
+class JoinStepResult:
     """The output of one Joiner.step() call.
 
     examples: Labeled impressions and label corrections, interleaved in time order to avoid biasing training.
@@ -105,26 +105,26 @@ class Joiner:
         self.segments = Segments() if segments is None else segments
         self._part, self._parts = part, parts
         self._entries, self._candidates = new_table(), new_table()
-        self._written = WrittenKeys(spec.remember_us, spill)
+        self._written_keys = WrittenKeys(spec.remember_us, spill)
         # The first half of the key of an unused item; the second half for an unused request.
-        self._unused = WrittenKeys(spec.close_us + spec.remember_us)
-        self._takes_unused = all(label.action != UNUSED for label in spec.labels)
-        self._takes_reports = all(label.action != REPORT for label in spec.labels)
-        self._held = HeldCandidates(spec, self.segments, self._candidates, spill)
-        self._labeler = Labeler(spec, self._entries, self.segments, self._unused)
+        self._unused_keys = WrittenKeys(spec.close_delay_us + spec.remember_us)
+        self._accepts_unused = all(label.action != UNUSED for label in spec.labels)
+        self._accepts_reports = all(label.action != REPORT for label in spec.labels)
+        self._held_rows = HeldCandidates(spec, self.segments, self._candidates, spill)
+        self._labeler = Labeler(spec, self._entries, self.segments, self._unused_keys)
         # The impressions that the current step has stored.
-        self._stored: list[tuple[NewImpressions, pa.RecordBatch]] = []
+        self._stored_impressions: list[tuple[NewImpressions, pa.RecordBatch]] = []
         # An action for these labels can count as a later one, which changes no example.
         self._is_timeless = np.array(
             [
                 label.keep == "occurred"
                 and not label.delay
-                and label.window_us > (spec.write_us or 0)
+                and label.window_us > (spec.write_delay_us or 0)
                 for label in spec.labels
             ]
         )
         self._latest_us = AFTER_ALL - 1
-        self._saved: SavedImpressions | None = None
+        self._saved_impressions: SavedImpressions | None = None
         # Impressions up to this time had ended under earlier, shorter windows.
         self._ended_before_us = 2 * BEFORE_ALL
         # Keys up to this time may have been deleted under an earlier, shorter JoinSpec.remember_us.
@@ -137,70 +137,79 @@ class Joiner:
         actions: pa.RecordBatch | None,
         watermark_us: int,
         latest_us: int = AFTER_ALL - 1,
-    ) -> Joined:
+    ) -> JoinStepResult:
         """Ingest new impressions and actions, and return the training examples that are ready to be written.
 
         watermark_us: The event time before which no further records are expected, or AFTER_ALL once both
             streams have ended. If that completes many examples, they are returned over several calls.
         latest_us: Records with a later event time are unusable.
         """
-        self._latest_us, self._stored = latest_us, []
-        arrived = [] if impressions is None else self._read(without_views(impressions))
+        self._latest_us, self._stored_impressions = latest_us, []
+        arrived = [] if impressions is None else self._read_impressions(without_views(impressions))
         reports = None if actions is None else self._read_reports(actions)
         if reports is not None:
-            arrived += self._held.impressions(self._held.report(reports))
+            arrived += self._held_rows.impressions(self._held_rows.record_reports(reports))
         found = None if actions is None else self._usable_actions(actions)
         keys = [own for _, own, _ in arrived] + ([] if found is None else [found.keys])
         # Windows include their end, and more records may still arrive at the watermark itself.
         watermark_us = max(self.watermark_us, watermark_us - (watermark_us < AFTER_ALL))
-        watermark_us = self._reload(keys, watermark_us)
+        watermark_us = self._reload_impressions(keys, watermark_us)
         self._entries.reserve(sum(map(len, keys)))
-        shown = [new for batch in arrived if (new := self._show(*batch)) is not None]
-        acted, touched = (None, _NONE) if found is None else self._act(found)
-        if actions is not None and self._takes_unused:
-            acted = self._take_unused(actions, acted)
+        shown = [new for batch in arrived if (new := self._add_impressions(*batch)) is not None]
+        acted, touched = (None, _NONE) if found is None else self._apply_actions(found)
+        if actions is not None and self._accepts_unused:
+            acted = self._apply_unused(actions, acted)
         if reports is not None:
-            acted = reports if acted is None else acted.followed_by(reports)
-        counters = [] if self.spec.tallied is None else self._labeler.counters(shown, touched)
-        self.watermark_us = max(
-            self.watermark_us, self._entries.reach_us(watermark_us, MOST_EXAMPLES)
+            acted = reports if acted is None else acted.concat(reports)
+        counters = (
+            [] if self.spec.tallied is None else self._labeler.count_only_records(shown, touched)
         )
-        examples, written = self._write_due()
+        self.watermark_us = max(
+            self.watermark_us, self._entries.due_cutoff_us(watermark_us, MOST_EXAMPLES)
+        )
+        examples, written = self._collect_due_examples()
         examples = counters + examples
         if self.spec.policy == "fake_negatives":
-            examples += self._correct(self._entries.by_arrival(np.concatenate([touched, *written])))
+            examples += self._build_corrections(
+                self._entries.by_arrival(np.concatenate([touched, *written]))
+            )
         if self.counts.candidates or self.counts.reports:
-            self.counts.reports_unmatched += self._expire_held()
-        self._written.forget(self.oldest_us)
-        self._unused.forget(self.oldest_us)
-        return Joined(in_order(examples), self._stored, acted, self.segments.take_gone())
+            self.counts.reports_unmatched += self._expire_unreported()
+        self._written_keys.drop_before(self.remembered_since_us)
+        self._unused_keys.drop_before(self.remembered_since_us)
+        return JoinStepResult(
+            merge_by_due_time(examples),
+            self._stored_impressions,
+            acted,
+            self.segments.take_released(),
+        )
 
     @property
     def is_reloading(self) -> bool:
         """Whether some saved impressions are not in the table yet. Each step loads more of them."""
-        return self._saved is not None
+        return self._saved_impressions is not None
 
-    def restore_shown(self, shown: NewImpressions, phases: U8) -> None:
+    def restore_impressions(self, shown: NewImpressions, phases: U8) -> None:
         """Account for a saved segment of impressions. Call this after setting the watermark."""
         ended = phases == ENDED
         if shown.is_held.any():
-            self._held.restore(shown, ended)
+            self._held_rows.restore(shown, ended)
         self.waiting += int(np.count_nonzero(~shown.is_held & (phases == WAITING)))
         done = np.flatnonzero(ended & ~shown.is_held)
-        self._written.add(shown.keys[done, 0], shown.shown_us[done])
+        self._written_keys.add(shown.keys[done, 0], shown.shown_us[done])
         self.segments.restore(shown.segment, int(np.count_nonzero(~ended)))
 
-    def restore_acted(self, acted: NewActions) -> None:
-        """Restore saved actions and reports. Call this after restore_shown() for all segments."""
-        self._record_unused(acted.where(acted.labels >= UNUSED_ITEM))
-        reports = acted.where(acted.labels == REPORTED)
+    def restore_actions(self, acted: NewActions) -> None:
+        """Restore saved actions and reports. Call this after restore_impressions() for all segments."""
+        self._record_unused(acted.filter(acted.labels >= UNUSED_ITEM))
+        reports = acted.filter(acted.labels == REPORTED)
         if len(reports.keys):
-            self._held.restore_reports(reports)
-        acted = acted.where(acted.labels < REPORTED)
-        entries = self._entries.find(acted.keys)
+            self._held_rows.restore_reports(reports)
+        acted = acted.filter(acted.labels < REPORTED)
+        entries = self._entries.find_or_create(acted.keys)
         is_counted = acted.times_us + self.spec.remember_us <= self.watermark_us
         self._entries.phase[entries[is_counted]] = WRITTEN
-        self._link(entries, acted)
+        self._attach_actions(entries, acted)
 
     def resume(self, saved: SavedImpressions, ended_us: int, forgotten_us: int | None) -> None:
         """Finish restoring. Later steps load the impressions from `saved`.
@@ -208,52 +217,52 @@ class Joiner:
         ended_us: The event time up to which impressions had ended, under any earlier settings.
         forgotten_us: The event time up to which saved keys may have been deleted, if it is known.
         """
-        self._saved, self._ended_before_us = saved, ended_us
+        self._saved_impressions, self._ended_before_us = saved, ended_us
         self._forgotten_us = BEFORE_ALL if forgotten_us is None else forgotten_us
-        self._expire_held()  # the unmatched reports were counted before the restart
+        self._expire_unreported()  # the unmatched reports were counted before the restart
 
-    def _reload(self, keys: list[U64], watermark_us: int) -> int:
+    def _reload_impressions(self, keys: list[U64], watermark_us: int) -> int:
         """Load the saved impressions of these keys, and some more. Return the watermark that they allow."""
-        if (saved := self._saved) is None:
+        if (saved := self._saved_impressions) is None:
             return watermark_us
         if keys:
             self._labeler.restore(self._entries.restore(saved.take(np.concatenate(keys)[:, 1])))
         for rows in saved.take_next(self.watermark_us, watermark_us):
             self._labeler.restore(self._entries.restore(rows))
         if saved.first_due_us == NEVER:
-            self._saved = None
+            self._saved_impressions = None
         return min(watermark_us, saved.first_due_us - 1)
 
-    def _expire_held(self) -> int:
+    def _expire_unreported(self) -> int:
         """Drop and count the candidates whose report is overdue. Return the number of unmatched reports."""
-        unreported, unmatched = self._held.expire(self.watermark_us)
-        self.counts.reports_missing += int((~self._unused.contains_ever(unreported)).sum())
+        unreported, unmatched = self._held_rows.expire(self.watermark_us)
+        self.counts.reports_missing += int((~self._unused_keys.ever_contains(unreported)).sum())
         return unmatched
 
     def evict(self, memory_bytes: int) -> None:
         """Evict the columns that do not fit into `memory_bytes` beside the tables. All must have been saved."""
-        self.segments.forget(memory_bytes - self._entries.n_bytes - self._candidates.n_bytes)
+        self.segments.evict(memory_bytes - self._entries.size_bytes - self._candidates.size_bytes)
 
     @property
-    def oldest_us(self) -> int:
+    def remembered_since_us(self) -> int:
         """The event time before which impressions are no longer remembered for duplicate detection."""
-        return self.watermark_us - self.spec.close_us - self.spec.remember_us
+        return self.watermark_us - self.spec.close_delay_us - self.spec.remember_us
 
     @property
-    def _ended_us(self) -> int:
+    def _windows_ended_us(self) -> int:
         """The event time up to which the windows of impressions have ended."""
-        return max(self._ended_before_us, self.watermark_us - self.spec.close_us)
+        return max(self._ended_before_us, self.watermark_us - self.spec.close_delay_us)
 
     def _is_too_late(self, shown_us: I64) -> Bool:
         """Return a mask of the impressions that can no longer be told from duplicates."""
-        return shown_us <= max(self._ended_us - self.spec.remember_us, self._forgotten_us)
+        return shown_us <= max(self._windows_ended_us - self.spec.remember_us, self._forgotten_us)
 
-    def _read(self, records: pa.RecordBatch) -> list[tuple[pa.RecordBatch, U64, I64]]:
+    def _read_impressions(self, records: pa.RecordBatch) -> list[tuple[pa.RecordBatch, U64, I64]]:
         """Return the usable impressions with their keys and times, and hold those that await a report."""
-        keys, good = keys_of(records)
+        keys, good = compute_join_keys(records)
         if self._parts > 1:
-            own = in_part(keys, self._part, self._parts)
-            records, keys, good = where(records, own), keys[own], good[own]
+            own = joiner_key_mask(keys, self._part, self._parts)
+            records, keys, good = filter_rows(records, own), keys[own], good[own]
         shown_us, timed = event_times(records, self._latest_us)
         usable = good & timed
         unusable, reported = int(np.count_nonzero(~usable)), []
@@ -265,50 +274,54 @@ class Joiner:
             usable[rows] = False
             self.counts.candidates += len(rows)
             # If a request lists an item twice, the candidate in its slate counts.
-            rows = rows[np.argsort(numbers_of(records[PLANNED]).values[rows] < 0, kind="stable")]
-            unseen = self._held.unseen(keys[rows], shown_us[rows], self._ended_us)
+            rows = rows[np.argsort(parse_numbers(records[PLANNED]).values[rows] < 0, kind="stable")]
+            unseen = self._held_rows.unseen_indices(
+                keys[rows], shown_us[rows], self._windows_ended_us
+            )
             if len(rows := np.sort(rows[unseen])):
-                held, _, places = self._store(records, keys, shown_us, rows, is_held=True)
-                reported = self._held.impressions(self._held.hold(held, places))
+                held, _, places = self._store_segment(records, keys, shown_us, rows, is_held=True)
+                reported = self._held_rows.impressions(self._held_rows.hold(held, places))
         if not usable.all():
-            records, keys, shown_us = where(records, usable), keys[usable], shown_us[usable]
+            records, keys, shown_us = filter_rows(records, usable), keys[usable], shown_us[usable]
         return [(records, keys, shown_us), *reported]
 
     def _read_reports(self, records: pa.RecordBatch) -> NewActions | None:
-        found = reports_in(records, self._latest_us) if self._takes_reports else None
+        found = shown_reports(records, self._latest_us) if self._accepts_reports else None
         if found is None:
             return None
         reports, usable = found
-        own = in_part(reports.keys, self._part, self._parts)
-        self.counts.reports += int(np.count_nonzero(own & usable & is_request(reports.keys)))
+        own = joiner_key_mask(reports.keys, self._part, self._parts)
+        self.counts.reports += int(np.count_nonzero(own & usable & request_key_mask(reports.keys)))
         self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
-        return self._held.placed(reports.where(own & usable))
+        return self._held_rows.assign_positions(reports.filter(own & usable))
 
-    def _show(
+    def _add_impressions(
         self, records: pa.RecordBatch, keys: U64, shown_us: I64
     ) -> tuple[pa.RecordBatch, I32] | None:
         """Add impressions to the join table. Return the new ones with their entries, if there are any."""
         usable = np.ones(len(keys), np.bool_)
         self.counts.impressions += len(keys)
-        ended = np.flatnonzero(shown_us <= self._ended_us)
+        ended = np.flatnonzero(shown_us <= self._windows_ended_us)
         if len(ended):
             too_late = self._is_too_late(shown_us[ended])
-            known = ~too_late & self._written.contains(keys[ended, 0], shown_us[ended])
+            known = ~too_late & self._written_keys.contains(keys[ended, 0], shown_us[ended])
             self.counts.too_late += int(np.count_nonzero(too_late))
             self.counts.duplicates += int(np.count_nonzero(known))
             usable[ended[too_late | known]] = False
         rows = np.flatnonzero(usable)
-        entries = self._entries.find(keys[rows])
-        first = self._entries.first_of_each(entries)
+        entries = self._entries.find_or_create(keys[rows])
+        first = self._entries.first_new_indices(entries)
         self.counts.duplicates += len(rows) - len(first)
         if not len(first):
             return None
-        shown, new, places = self._store(records, keys, shown_us, rows[first], is_held=False)
+        shown, new, places = self._store_segment(
+            records, keys, shown_us, rows[first], is_held=False
+        )
         entries = entries[first]
-        self._place(entries, shown, places)
+        self._schedule_impressions(entries, shown, places)
         return new, entries
 
-    def _store(
+    def _store_segment(
         self, records: pa.RecordBatch, keys: U64, shown_us: I64, rows: I64, *, is_held: bool
     ) -> tuple[NewImpressions, pa.RecordBatch, I64]:
         """Store some rows in a segment. Return them, their columns and their places in the segment."""
@@ -318,30 +331,30 @@ class Joiner:
         new = records if is_whole else records.take(arrow_array(rows))
         segment, begin = self.segments.add(new)
         shown = NewImpressions(segment, keys[rows], shown_us[rows], np.full(len(rows), is_held))
-        self._stored.append((shown, new))
+        self._stored_impressions.append((shown, new))
         return shown, new, np.arange(begin, begin + len(rows))
 
-    def _place(self, entries: I32, shown: NewImpressions, places: I64) -> None:
+    def _schedule_impressions(self, entries: I32, shown: NewImpressions, places: I64) -> None:
         """Record where new impressions are stored, and schedule the writing of their examples."""
         table = self._entries
         table.shown_us[entries], table.phase[entries] = shown.shown_us, WAITING
         table.segments[entries] = shown.segment
         table.places[entries] = places
-        wait_us = self.spec.write_us
+        wait_us = self.spec.write_delay_us
         at_once = np.full(len(entries), BEFORE_ALL)
         table.set_due(entries, at_once if wait_us is None else shown.shown_us + wait_us)
         self.waiting += len(entries)
 
-    def _act(self, found: NewActions) -> tuple[NewActions | None, I32]:
+    def _apply_actions(self, found: NewActions) -> tuple[NewActions | None, I32]:
         table, spec = self._entries, self.spec
-        entries = table.find(found.keys)
+        entries = table.find_or_create(found.keys)
         phases, shown_us = table.phase[entries], table.shown_us[entries]
         is_shown = shown_us != NOT_SHOWN
         counted = entries[~is_shown & (phases != WAITING)]
         table.phase[counted] = WRITTEN
         self.counts.actions_alone += len(counted)
-        late = is_shown & (phases >= (ENDED if spec.corrects else WRITTEN))
-        if spec.corrects and spec.first_us is not None:
+        late = is_shown & (phases >= (ENDED if spec.emits_corrections else WRITTEN))
+        if spec.emits_corrections and spec.first_us is not None:
             # An action that the first example missed can only be written as one of the second window.
             missed = is_shown & (phases == WRITTEN) & (found.times_us <= shown_us + spec.first_us)
             missed &= found.times_us >= shown_us - spec.remember_us
@@ -350,12 +363,12 @@ class Joiner:
             found = found._replace(times_us=times_us)
         if late.any():
             self.counts.actions_late += int(np.count_nonzero(late))
-            found = found.where(~late)
+            found = found.filter(~late)
             entries = entries[~late]
-        self._link(entries, found)
+        self._attach_actions(entries, found)
         return (found if len(entries) else None), entries
 
-    def _link(self, entries: I32, found: NewActions) -> None:
+    def _attach_actions(self, entries: I32, found: NewActions) -> None:
         """Attach user actions to their impressions, or keep them until the impression arrives."""
         table = self._entries
         table.add_actions(entries, found.labels, found.values, found.times_us)
@@ -363,15 +376,15 @@ class Joiner:
         if len(alone):
             alone = alone[np.argsort(-found.times_us[alone], kind="stable")]  # the last time is set
             entries, due_us = entries[alone], found.times_us[alone] + self.spec.remember_us
-            due_us += (table.phase[entries] == WRITTEN) * self.spec.close_us
+            due_us += (table.phase[entries] == WRITTEN) * self.spec.close_delay_us
             table.set_due(entries, np.minimum(table.due_us[entries], due_us))
 
-    def _expire_alone(self, entries: I32) -> None:
+    def _expire_orphan_actions(self, entries: I32) -> None:
         """Count due actions that have no impression, and keep them for as long as it would be accepted."""
         table, spec = self._entries, self.spec
         is_new = table.phase[entries] == WAITING
         counts, latest_us = table.count_actions(entries)
-        due_us = latest_us + spec.close_us + spec.remember_us
+        due_us = latest_us + spec.close_delay_us + spec.remember_us
         phases = np.where(due_us <= self.watermark_us, ENDED, WRITTEN)
         if self.is_reloading:  # the impression may be among the saved ones
             due_us[is_new], phases[is_new] = self.watermark_us + spec.remember_us, WAITING
@@ -382,75 +395,79 @@ class Joiner:
 
     def _usable_actions(self, records: pa.RecordBatch) -> NewActions:
         """Return the actions that set a label. For a binary label, a value of 0 or less means no action."""
-        found = self._own_usable(*actions_for(records, self.spec.labels, self._latest_us))
+        found = self._filter_own_usable(
+            *extract_actions(records, self.spec.labels, self._latest_us)
+        )
         for number in np.unique(found.labels[found.values != 1]).tolist():
             label, is_own = self.spec.labels[number], found.labels == number
             if label.keep == "occurred" and not label.ignores_value:
                 for is_above in np.unique(found.values[is_own & (found.values != 1)] > 0):
                     self.warnings.add((_AMOUNT if is_above else _VOID).format(label))
-                found = found.where(~is_own | (found.values > 0))
+                found = found.filter(~is_own | (found.values > 0))
         return found
 
-    def _take_unused(self, records: pa.RecordBatch, acted: NewActions | None) -> NewActions | None:
+    def _apply_unused(self, records: pa.RecordBatch, acted: NewActions | None) -> NewActions | None:
         """Process clients' reports that a response was not shown. Return `acted` plus these reports, for
         saving.
         """
-        found = unused_in(records, self._latest_us)
+        found = unused_reports(records, self._latest_us)
         if found is None:
             return acted
-        reports = self._own_usable(*found)
+        reports = self._filter_own_usable(*found)
         self._record_unused(reports)
-        return reports if acted is None else acted.followed_by(reports)
+        return reports if acted is None else acted.concat(reports)
 
     def _record_unused(self, reports: NewActions) -> None:
         low, high = reports.keys.T
-        self._unused.add(np.where(reports.labels == UNUSED_REQUEST, high, low), reports.times_us)
+        self._unused_keys.add(
+            np.where(reports.labels == UNUSED_REQUEST, high, low), reports.times_us
+        )
 
-    def _own_usable(self, found: NewActions, usable: Bool) -> NewActions:
-        own = in_part(found.keys, self._part, self._parts)
+    def _filter_own_usable(self, found: NewActions, usable: Bool) -> NewActions:
+        own = joiner_key_mask(found.keys, self._part, self._parts)
         self.counts.actions += int(np.count_nonzero(own))
         self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
-        return found.where(own & usable)
+        return found.filter(own & usable)
 
-    def _write_due(self) -> tuple[list[DueExamples], list[I32]]:
+    def _collect_due_examples(self) -> tuple[list[DueExamples], list[I32]]:
         """Return the examples and label corrections to write now, and the examples' join table indices."""
         table, examples, written = self._entries, [], []
         # A written entry may become due again, to be corrected or forgotten.
         while len(due := table.take_due(self.watermark_us)):
             is_shown = table.shown_us[due] != NOT_SHOWN
-            self._expire_alone(due[~is_shown])
+            self._expire_orphan_actions(due[~is_shown])
             due = due[is_shown]
             due = due[np.argsort(table.shown_us[due], kind="stable")]
             is_written = table.phase[due] == WRITTEN
             first, second = due[~is_written], due[is_written]
-            if len(used := self._without_unused(first)):
+            if len(used := self._discard_unused(first)):
                 self.counts.examples += len(used)
                 self.waiting -= len(used)
                 examples += self._labeler.first_examples(used)
                 written.append(used)
-            if self.spec.corrects:
+            if self.spec.emits_corrections:
                 table.phase[first] = WRITTEN
-                table.set_due(first, table.shown_us[first] + self.spec.close_us)
-                examples += self._correct(second)
-            self._end(second if self.spec.corrects else due)
+                table.set_due(first, table.shown_us[first] + self.spec.close_delay_us)
+                examples += self._build_corrections(second)
+            self._finish_entries(second if self.spec.emits_corrections else due)
         return examples, written
 
-    def _without_unused(self, entries: I32) -> I32:
+    def _discard_unused(self, entries: I32) -> I32:
         is_unused = self._labeler.is_unused(entries)
         discarded = int(np.count_nonzero(is_unused))
         self.counts.discarded += discarded
         self.waiting -= discarded
         return entries[~is_unused]
 
-    def _correct(self, entries: I32) -> list[DueExamples]:
-        found = self._labeler.corrections(entries)
+    def _build_corrections(self, entries: I32) -> list[DueExamples]:
+        found = self._labeler.corrected_examples(entries)
         self.counts.corrections += sum(len(due.at_us) for due in found)
         return found
 
-    def _end(self, entries: I32) -> None:
+    def _finish_entries(self, entries: I32) -> None:
         table = self._entries
         table.phase[entries] = ENDED
-        self._written.add(table.low[entries], table.shown_us[entries])
+        self._written_keys.add(table.low[entries], table.shown_us[entries])
         self.segments.release(table.segments[entries])
 
 

@@ -13,8 +13,8 @@ import pyarrow as pa
 from xxhash import xxh3_128_digest
 
 from trilith.ingest.joiner.spec import ITEM, REQUEST
-from trilith.model.columns.arrow import dictionary, empty_text
-from trilith.model.columns.values import identifiers, texts
+from trilith.model.columns.arrow import dictionary_encode, empty_text_mask
+from trilith.model.columns.values import as_strings, to_identifiers
 from trilith.model.fids import column_fids
 
 if TYPE_CHECKING:
@@ -24,15 +24,15 @@ if TYPE_CHECKING:
 _SPREAD = np.uint64(0x9E3779B97F4A7C15)
 
 
-def keys_of(records: pa.RecordBatch) -> tuple[U64, Bool]:
+def compute_join_keys(records: pa.RecordBatch) -> tuple[U64, Bool]:
     """Return each record's join key (uint64[n, 2]) and a mask of the records that have a request ID.
 
     The key's first half depends on the request ID and the item, if any. The second depends only on the
     request ID.
     """
-    keys, has_request = hashes_of(records, REQUEST)
+    keys, has_request = hash_column(records, REQUEST)
     if ITEM in records.schema.names and records.num_rows:
-        items = column_fids(np.uint64(0), identifiers(records[ITEM])[0])
+        items = column_fids(np.uint64(0), to_identifiers(records[ITEM])[0])
         keys[:, 0] += items * _SPREAD
     return keys, has_request
 
@@ -42,25 +42,25 @@ def request_keys(keys: U64) -> U64:
     return np.repeat(keys[:, 1:], 2, axis=1)
 
 
-def is_request(keys: U64) -> Bool:
+def request_key_mask(keys: U64) -> Bool:
     """Return a mask of the keys that request_keys() made."""
     return np.equal(keys[:, 0], keys[:, 1])
 
 
-def hashes_of(records: pa.RecordBatch, column: str) -> tuple[U64, Bool]:
+def hash_column(records: pa.RecordBatch, column: str) -> tuple[U64, Bool]:
     """Hash a column's values as strings. Return uint64[n, 2], and bool[n], whether each record has a value."""
     n = records.num_rows
     if column not in records.schema.names or n == 0:
         return np.zeros((n, 2), np.uint64), np.zeros(n, np.bool_)
-    values, _ = texts(records[column])
-    distinct, numbers = dictionary(values)
+    values, _ = as_strings(records[column])
+    distinct, numbers = dictionary_encode(values)
     names: list[Any] = distinct.cast(pa.binary()).to_pylist()
     digests = b"".join([xxh3_128_digest(name) for name in names]) + bytes(16)
     hashes = np.frombuffer(digests, np.uint64).reshape(-1, 2)[numbers]
-    return hashes, (numbers >= 0) & ~empty_text(values)
+    return hashes, (numbers >= 0) & ~empty_text_mask(values)
 
 
-def in_part(keys: U64, part: int, parts: int) -> Bool:
+def joiner_key_mask(keys: U64, part: int, parts: int) -> Bool:
     """Return a mask of the keys assigned to joiner `part` of `parts`. Keys are assigned by request ID."""
     own: Bool = keys[:, 1] % np.uint64(parts) == np.uint64(part)
     return own

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import where
+from trilith.ingest.arrow import filter_rows
 from trilith.ingest.joiner.entries import NOT_SHOWN, WRITTEN, ChosenActions
-from trilith.ingest.joiner.examples import DueExamples, counters_of, examples_of
+from trilith.ingest.joiner.examples import DueExamples, build_examples, counter_records
 from trilith.ingest.kernels.joining import FIRST, LARGEST, LAST
 
 if TYPE_CHECKING:
@@ -29,52 +29,61 @@ class Labeler:
     def __init__(
         self, spec: JoinSpec, entries: JoinEntries, segments: Segments, unused: WrittenKeys
     ) -> None:
-        self._spec, self._entries, self._segments, self._unused = spec, entries, segments, unused
+        self._spec, self._entries, self._segments, self._unused_keys = (
+            spec,
+            entries,
+            segments,
+            unused,
+        )
         self._windows_us = np.array([label.window_us for label in spec.labels], np.int64)
-        self._keeps = np.array([_KEEPS[label.keep] for label in spec.labels], np.uint8)
-        self._bits = np.uint32(1) << np.arange(len(spec.labels), dtype=np.uint32)
+        self._keep_modes = np.array([_KEEPS[label.keep] for label in spec.labels], np.uint8)
+        self._label_bits = np.uint32(1) << np.arange(len(spec.labels), dtype=np.uint32)
         # The values of other labels are unknown until the example is written.
         self._is_known_at_once = np.array([label.keep == "occurred" for label in spec.labels])
 
     def first_examples(self, entries: I32) -> list[DueExamples]:
         """Return the first examples of impressions, and the count-only records of their labels with values."""
-        if self._spec.write_us is None:
+        if self._spec.write_delay_us is None:
             shape = (len(entries), len(self._spec.labels))
             chosen = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
         else:
-            chosen = self._choose(entries, self._spec.write_us)
+            chosen = self._choose_actions(entries, self._spec.write_delay_us)
         reported = np.ones(chosen.delays_us.shape, np.bool_)
-        at_us = self._entries.shown_us[entries] + (self._spec.write_us or 0)
-        found = [DueExamples(self._examples(entries, chosen, reported, corrects=False), at_us)]
+        at_us = self._entries.shown_us[entries] + (self._spec.write_delay_us or 0)
+        found = [DueExamples(self._build_batch(entries, chosen, reported, corrects=False), at_us)]
         if self._spec.tallied is not None:
-            found += self._outcomes(entries, chosen, chosen.found & ~self._is_known_at_once)
+            found += self._outcome_counts(
+                entries, chosen, chosen.is_found & ~self._is_known_at_once
+            )
         return found
 
-    def corrections(self, entries: I32) -> list[DueExamples]:
+    def corrected_examples(self, entries: I32) -> list[DueExamples]:
         """Return an example for each written impression whose labels have changed."""
         table = self._entries
         entries = entries[(table.phase[entries] == WRITTEN) & table.has_actions(entries)]
         entries = entries[~self.is_unused(entries)]
         if not len(entries):
             return []
-        chosen = self._choose(entries, self._spec.longest_us)
-        if self._spec.write_us is not None:
-            before = self._choose(entries, self._spec.write_us)
+        chosen = self._choose_actions(entries, self._spec.longest_window_us)
+        if self._spec.write_delay_us is not None:
+            before = self._choose_actions(entries, self._spec.write_delay_us)
             new = (before.delays_us != chosen.delays_us) | (before.values != chosen.values)
         else:
-            new = chosen.found & (table.reported[entries, None] & self._bits == 0)
-            table.reported[entries] |= (new * self._bits).sum(axis=1, dtype=np.uint32)
+            new = chosen.is_found & (table.reported[entries, None] & self._label_bits == 0)
+            table.reported[entries] |= (new * self._label_bits).sum(axis=1, dtype=np.uint32)
         rows = np.flatnonzero(new.any(axis=1))
         if not len(rows):
             return []
         entries, new = entries[rows], new[rows]
         chosen = ChosenActions(chosen.values[rows], chosen.delays_us[rows])
-        at_once = self._spec.write_us is None
-        waits_us = (chosen.delays_us * new).max(axis=1) if at_once else self._spec.close_us
-        found = self._examples(entries, chosen, new, corrects=True)
+        at_once = self._spec.write_delay_us is None
+        waits_us = (chosen.delays_us * new).max(axis=1) if at_once else self._spec.close_delay_us
+        found = self._build_batch(entries, chosen, new, corrects=True)
         return [DueExamples(found, table.shown_us[entries] + waits_us)]
 
-    def counters(self, shown: list[tuple[pa.RecordBatch, I32]], touched: I32) -> list[DueExamples]:
+    def count_only_records(
+        self, shown: list[tuple[pa.RecordBatch, I32]], touched: I32
+    ) -> list[DueExamples]:
         """Return the count-only records of new impressions, and of the new actions of the `touched` entries."""
         if not shown and not len(touched):
             return []
@@ -83,14 +92,19 @@ class Labeler:
             is_used = ~self.is_unused(entries)
             if not is_used.any():
                 continue
-            rows, new = records if is_used.all() else where(records, is_used), entries[is_used]
+            rows, new = (
+                records if is_used.all() else filter_rows(records, is_used),
+                entries[is_used],
+            )
             touched = np.concatenate([new[table.has_actions(new)], touched])
             shape = (len(new), len(self._spec.labels))
             nothing = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
-            counters.append(counters_of(rows, self._spec, nothing, table.shown_us[new], shown=True))
+            counters.append(
+                counter_records(rows, self._spec, nothing, table.shown_us[new], shown=True)
+            )
         entries = table.by_arrival(touched)
         entries = entries[~self.is_unused(entries)]
-        return counters + self._outcomes(*self._new_actions(entries))
+        return counters + self._outcome_counts(*self._new_actions(entries))
 
     def restore(self, entries: I32) -> None:
         """Mark the actions of reloaded impressions as counted and written, as they were before the restart."""
@@ -99,26 +113,26 @@ class Labeler:
             self._new_actions(entries)
         if self._spec.policy == "fake_negatives":
             entries = entries[table.phase[entries] == WRITTEN]
-            found = self._choose(entries, self._spec.longest_us).found
-            table.reported[entries] = (found * self._bits).sum(axis=1, dtype=np.uint32)
+            found = self._choose_actions(entries, self._spec.longest_window_us).is_found
+            table.reported[entries] = (found * self._label_bits).sum(axis=1, dtype=np.uint32)
 
     def is_unused(self, entries: I32) -> Bool:
         """Return a mask of the impressions that the client reported as not shown."""
-        table, unused = self._entries, self._unused
-        return unused.contains_ever(table.low[entries]) | unused.contains_ever(table.high[entries])
+        table, unused = self._entries, self._unused_keys
+        return unused.ever_contains(table.low[entries]) | unused.ever_contains(table.high[entries])
 
     def _new_actions(self, entries: I32) -> tuple[I32, ChosenActions, Bool]:
         """Return the impressions that have actions, those actions, and a mask of those to count now."""
         table = self._entries
         is_shown = table.shown_us[entries] != NOT_SHOWN
         entries = entries[is_shown & table.has_actions(entries)]
-        chosen = self._choose(entries, self._spec.longest_us)
-        new = chosen.found & self._is_known_at_once
-        new &= table.tallied[entries, None] & self._bits == 0
-        table.tallied[entries] |= (new * self._bits).sum(axis=1, dtype=np.uint32)
+        chosen = self._choose_actions(entries, self._spec.longest_window_us)
+        new = chosen.is_found & self._is_known_at_once
+        new &= table.tallied[entries, None] & self._label_bits == 0
+        table.tallied[entries] |= (new * self._label_bits).sum(axis=1, dtype=np.uint32)
         return entries, chosen, new
 
-    def _outcomes(self, entries: I32, chosen: ChosenActions, new: Bool) -> list[DueExamples]:
+    def _outcome_counts(self, entries: I32, chosen: ChosenActions, new: Bool) -> list[DueExamples]:
         table, (at, labels) = self._entries, np.nonzero(new)
         if not len(at):
             return []
@@ -129,15 +143,17 @@ class Labeler:
         entries = entries[at]
         rows = self._segments.take(table.segments[entries], table.places[entries])
         at_us = table.shown_us[entries] + chosen.delays_us[at, labels]
-        return [counters_of(rows, self._spec, single, at_us, shown=False)]
+        return [counter_records(rows, self._spec, single, at_us, shown=False)]
 
-    def _choose(self, entries: I32, within_us: int) -> ChosenActions:
+    def _choose_actions(self, entries: I32, within_us: int) -> ChosenActions:
         windows_us = np.minimum(self._windows_us, within_us)
-        return self._entries.choose(entries, windows_us, self._spec.remember_us, self._keeps)
+        return self._entries.select_actions(
+            entries, windows_us, self._spec.remember_us, self._keep_modes
+        )
 
-    def _examples(
+    def _build_batch(
         self, entries: I32, chosen: ChosenActions, reported: Bool, *, corrects: bool
     ) -> pa.RecordBatch:
         table = self._entries
         rows = self._segments.take(table.segments[entries], table.places[entries])
-        return examples_of(rows, self._spec, chosen, reported, corrects=corrects)
+        return build_examples(rows, self._spec, chosen, reported, corrects=corrects)

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import where
-from trilith.ingest.joiner.keys import hashes_of
+from trilith.ingest.arrow import filter_rows
+from trilith.ingest.joiner.keys import hash_column
 from trilith.ingest.joiner.spec import REQUEST
 
 if TYPE_CHECKING:
@@ -23,20 +23,20 @@ if TYPE_CHECKING:
 _THREADS = 16
 
 
-def partitions_of(examples: pa.RecordBatch, partitions: int, column: str) -> I64:
+def choose_output_partitions(examples: pa.RecordBatch, partitions: int, column: str) -> I64:
     """Choose each example's output partition by hashing `column`, or the request ID if `column` is empty.
 
     The hash must never change between releases, because a restart repeats the last append with the same
     split.
     """
-    hashes, has_value = hashes_of(examples, column)
+    hashes, has_value = hash_column(examples, column)
     if not has_value.all():
-        hashes = np.where(has_value[:, None], hashes, hashes_of(examples, REQUEST)[0])
+        hashes = np.where(has_value[:, None], hashes, hash_column(examples, REQUEST)[0])
     # The other half of the hash assigns requests to joiners.
     return (hashes[:, 0] % np.uint64(partitions)).astype(np.int64)
 
 
-class Outputs:
+class OutputWriter:
     """A writer that distributes examples over several sinks, exactly once. Not thread-safe."""
 
     def __init__(self, sinks: Sequence[EventSink]) -> None:
@@ -60,9 +60,11 @@ class Outputs:
         if partitions == 1:
             self._sinks[0].append(examples, sequence)
             return
-        chosen = partitions_of(examples, partitions, column)
+        chosen = choose_output_partitions(examples, partitions, column)
         appends = [
-            self._threads.submit(self._sinks[n].append, where(examples, chosen == n), sequence)
+            self._threads.submit(
+                self._sinks[n].append, filter_rows(examples, chosen == n), sequence
+            )
             for n in np.unique(chosen).tolist()
         ]
         wait(appends)

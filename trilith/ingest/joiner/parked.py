@@ -52,14 +52,14 @@ class ParkedRows:
 
     def add(self, rows: np.ndarray) -> None:
         """Store rows. Those with the same key and due time keep their order."""
-        addresses, values = self._grouped(rows)
+        addresses, values = self._group_by_address(rows)
         for at in range(0, len(values), _VALUES_AT_ONCE):
-            self._database.write(partial(_append, values[at : at + _VALUES_AT_ONCE]))
-        _merge(self._recent, addresses)
+            self._database.write(partial(_append_values, values[at : at + _VALUES_AT_ONCE]))
+        _merge_sorted(self._recent, addresses)
         self._ticks = np.union1d(self._ticks, rows["due_us"] // self._tick_us)
         if 16 * len(self._recent) > len(self._older):
             self._drop_old_addresses()
-            _merge(self._older, self._recent)
+            _merge_sorted(self._older, self._recent)
             self._recent = np.empty(0, np.uint64)
 
     def take(self, keys: U64) -> Iterator[np.ndarray]:
@@ -67,8 +67,8 @@ class ParkedRows:
         if not len(self._ticks):
             return
         runs, mask = (self._recent, self._older), np.uint64(_TICK_MASK)
-        found = [run[places_of(run, keys[:, 1], mask)] for run in runs]
-        names, wanted = np.sort(_names(np.concatenate(found))), np.sort(keys[:, 0])
+        found = [run[find_address_indices(run, keys[:, 1], mask)] for run in runs]
+        names, wanted = np.sort(_database_keys(np.concatenate(found))), np.sort(keys[:, 0])
         for at in range(0, len(names), _VALUES_AT_ONCE):
             yield self._database.write(partial(self._pop, names[at : at + _VALUES_AT_ONCE], wanted))
 
@@ -76,39 +76,39 @@ class ParkedRows:
         """Remove the earliest ticks until they give `enough` rows. Return None if none begins by `until_us`."""
         due = int(np.searchsorted(self._ticks, until_us // self._tick_us, "right"))
 
-        def pop(transaction: Any) -> tuple[int, bytearray]:
+        def pop_due_ticks(transaction: Any) -> tuple[int, bytearray]:
             count, data = 0, bytearray()
             while count < due and len(data) < enough * ROW.itemsize:
                 first = (int(self._ticks[count]) & _TICK_MASK) << _HASH_BITS
                 last = first + (1 << _HASH_BITS) - 1
                 for name in keys_between(transaction, first.to_bytes(8), last.to_bytes(8)):
-                    data += _decoded(transaction.pop(name))
+                    data += _decode_rows(transaction.pop(name))
                 count += 1
             return count, data
 
         if not due:
             return None
-        count, data = self._database.write(pop)
+        count, data = self._database.write(pop_due_ticks)
         self.taken_us = (int(self._ticks[count - 1]) + 1) * self._tick_us
         self._ticks = self._ticks[count:]
         return np.frombuffer(data, ROW)
 
-    def _grouped(self, rows: np.ndarray) -> tuple[U64, list[tuple[bytes, bytes]]]:
+    def _group_by_address(self, rows: np.ndarray) -> tuple[U64, list[tuple[bytes, bytes]]]:
         """Return the distinct addresses of rows, and the database key and value for each."""
         ticks = (rows["due_us"] // self._tick_us & _TICK_MASK).astype(np.uint64)
         addresses: U64 = rows["high"] & ~np.uint64(_TICK_MASK) | ticks
-        order = np.argsort(_names(addresses), kind="stable")
-        names, starts = np.unique(_names(addresses[order]), return_index=True)
+        order = np.argsort(_database_keys(addresses), kind="stable")
+        names, starts = np.unique(_database_keys(addresses[order]), return_index=True)
         data = rows.take(order).tobytes()
         bounds = pairwise([*(starts * ROW.itemsize).tolist(), len(data)])
         values = [data[begin:end] for begin, end in bounds]
-        return addresses[order[starts]], list(zip(_as_bytes(names), values, strict=True))
+        return addresses[order[starts]], list(zip(_keys_to_bytes(names), values, strict=True))
 
     def _pop(self, names: U64, wanted: U64, transaction: Any) -> np.ndarray:
-        values = [_decoded(transaction.pop(name)) for name in _as_bytes(names)]
+        values = [_decode_rows(transaction.pop(name)) for name in _keys_to_bytes(names)]
         rows = np.frombuffer(b"".join(values), ROW)
         is_wanted = wanted.take(np.searchsorted(wanted, rows["low"]), mode="clip") == rows["low"]
-        _append(self._grouped(rows.compress(~is_wanted))[1], transaction)
+        _append_values(self._group_by_address(rows.compress(~is_wanted))[1], transaction)
         return rows.compress(is_wanted)
 
     def _drop_old_addresses(self) -> None:
@@ -123,7 +123,7 @@ class ParkedRows:
         self._older.resize(size, refcheck=False)
 
 
-def places_of(addresses: U64, hashes: U64, mask: np.uint64) -> I64:
+def find_address_indices(addresses: U64, hashes: U64, mask: np.uint64) -> I64:
     """Return the ascending indices of the sorted addresses that equal one of the hashes outside the mask."""
     lasts = np.unique(hashes | mask)
     ends = np.searchsorted(addresses, lasts, "right")
@@ -132,19 +132,19 @@ def places_of(addresses: U64, hashes: U64, mask: np.uint64) -> I64:
     return places
 
 
-def _append(values: list[tuple[bytes, bytes]], transaction: Any) -> None:
+def _append_values(values: list[tuple[bytes, bytes]], transaction: Any) -> None:
     for name, value in values:
-        transaction.put(name, _encoded(_decoded(transaction.get(name)) + value))
+        transaction.put(name, _encode_rows(_decode_rows(transaction.get(name)) + value))
 
 
-def _encoded(rows: bytes) -> bytes:
+def _encode_rows(rows: bytes) -> bytes:
     """Return a database value: the size of the rows, and then the rows, which are compressed unless few."""
     is_small = len(rows) < _LEAST_COMPRESSED_BYTES
     body: bytes = rows if is_small else _CODEC.compress(rows, asbytes=True)
     return len(rows).to_bytes(_SIZE_BYTES) + body
 
 
-def _decoded(value: bytes | memoryview | None) -> bytes:
+def _decode_rows(value: bytes | memoryview | None) -> bytes:
     if value is None:
         return b""
     size, body = int.from_bytes(value[:_SIZE_BYTES]), value[_SIZE_BYTES:]
@@ -152,7 +152,7 @@ def _decoded(value: bytes | memoryview | None) -> bytes:
     return bytes(body) if is_small else _CODEC.decompress(body, size, asbytes=True)
 
 
-def _merge(run: U64, more: U64) -> None:
+def _merge_sorted(run: U64, more: U64) -> None:
     """Add values to a sorted array that has no views, in place. The stable sort merges runs in linear time."""
     size = len(run)
     run.resize(size + len(more), refcheck=False)
@@ -160,10 +160,10 @@ def _merge(run: U64, more: U64) -> None:
     run.sort(kind="stable")
 
 
-def _names(addresses: U64) -> U64:
+def _database_keys(addresses: U64) -> U64:
     """Return the database keys of addresses, in which the tick comes first."""
     return addresses << np.uint64(_HASH_BITS) | addresses >> np.uint64(_TICK_BITS)
 
 
-def _as_bytes(names: U64) -> list[Any]:
+def _keys_to_bytes(names: U64) -> list[Any]:
     return list(names.astype(">u8").view("V8").tolist())

@@ -18,26 +18,26 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.clock import SystemClock
-from trilith.base.contexts import Closing
-from trilith.ingest.arrow import concatenated, where
+from trilith.base.contexts import CloseOnExit
+from trilith.ingest.arrow import concat_batches, filter_rows
 from trilith.ingest.errors import JoinStoreError
 from trilith.ingest.joiner.entries import ENDED, WAITING, WRITTEN, JoinEntries
 from trilith.ingest.joiner.inputs import JoinInputs
 from trilith.ingest.joiner.joiner import Joiner
-from trilith.ingest.joiner.outputs import Outputs
+from trilith.ingest.joiner.outputs import OutputWriter
 from trilith.ingest.joiner.parked import ParkedRows
 from trilith.ingest.joiner.records import (
     AFTER_ALL,
     BEFORE_ALL,
     REPORTED,
-    as_outside,
+    mark_as_external,
     with_timestamps,
 )
 from trilith.ingest.joiner.reloading import SavedImpressions
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import REQUEST
-from trilith.ingest.joiner.store import Changes, Era, JoinState, JoinStore
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, live, retained
+from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges, SettingsEra
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live, as_retaining_source
 
 if TYPE_CHECKING:
     import threading
@@ -117,16 +117,16 @@ class JoinPlan:
     is_feed: bool = False
 
     @property
-    def consumer(self) -> str:
+    def consumer_name(self) -> str:
         """The joiner's name as a consumer of its sources and a producer to its sinks."""
-        return consumer_of(self.part, self.parts)
+        return joiner_consumer_name(self.part, self.parts)
 
 
-def consumer_of(part: int, parts: int) -> str:
+def joiner_consumer_name(part: int, parts: int) -> str:
     return "joiner" if parts == 1 else f"joiner-{part}-of-{parts}"
 
 
-class JoinerProcess(Closing):
+class JoinerProcess(CloseOnExit):
     """A joiner that resumes from its state folder. Use it as a context manager, from one thread."""
 
     def __init__(self, plan: JoinPlan, clock: Clock | None = None) -> None:
@@ -134,10 +134,10 @@ class JoinerProcess(Closing):
         self._plan = plan
         self._clock = SystemClock() if clock is None else clock
         # Finite streams are joined chunk by chunk, so that the order of the examples does not depend on timing.
-        is_live = all(live(source) is not None for source in (plan.impressions, plan.actions))
+        is_live = all(as_live(source) is not None for source in (plan.impressions, plan.actions))
         self._gather_s = min(plan.commit_every_s, _LONGEST_GATHER_S) if is_live else 0.0
         self._store = JoinStore(plan.folder)
-        self._outputs = Outputs([plan.sink, *plan.more_sinks])
+        self._outputs = OutputWriter([plan.sink, *plan.more_sinks])
         try:
             self._state, self._joiner = self._recover()
             self._sources = {IMPRESSIONS: plan.impressions, ACTIONS: plan.actions}
@@ -149,22 +149,22 @@ class JoinerProcess(Closing):
                 lateness_us=plan.lateness_us,
                 idle_s=plan.idle_s,
                 max_ahead_us=plan.max_ahead_us,
-                away_us=self._away_us(),
+                away_us=self._downtime_us(),
                 rest_s=self._gather_s / 2,
             )
         except BaseException:
             self._outputs.close()
             self._store.close()
             raise
-        self._changes = Changes()
+        self._changes = PendingChanges()
         self._warn_at = {name: getattr(self.counts, name) + 1 for name in _WARNINGS}
         self._unsaved = self._unwritten_bytes = 0
         # The records that were read but not joined yet, by stream. A stream's batches have one schema.
-        self._gathered: dict[str, list[pa.RecordBatch]] = {}
-        self._gathered_rows = self._gathered_bytes = 0
+        self._pending: dict[str, list[pa.RecordBatch]] = {}
+        self._pending_rows = self._pending_bytes = 0
         self._join_at_s = self._clock.monotonic_s()
-        self._keep()
-        self._first_open = self._joiner.segments.newest
+        self._commit_source_offsets()
+        self._first_open_segment = self._joiner.segments.newest
         self._committed_s = self._clock.monotonic_s()
 
     @property
@@ -172,7 +172,7 @@ class JoinerProcess(Closing):
         return self._joiner.counts
 
     @property
-    def waiting(self) -> int:
+    def waiting_count(self) -> int:
         """The number of impressions whose example has not been written yet."""
         return self._joiner.waiting
 
@@ -187,42 +187,42 @@ class JoinerProcess(Closing):
         return self._joiner.is_reloading
 
     @property
-    def held_back_s(self) -> float:
-        return self._inputs.held_back_s
+    def watermark_delay_s(self) -> float:
+        return self._inputs.watermark_delay_s
 
     def run(self, stop: threading.Event, tell: Callable[[], object] | None = None) -> JoinCounts:
         """Join until `stop` is set or both streams have ended, calling `tell` after each step.
 
         Raises SourceError, SinkError or JoinStoreError. A restart resumes from the last commit.
         """
-        while not stop.is_set() and self.advance():
+        while not stop.is_set() and self.process_next_chunk():
             if tell is not None:
                 tell()
         self.commit()
-        self._store.settle()
-        self._keep()
+        self._store.clear_pending_examples()
+        self._commit_source_offsets()
         return self.counts
 
-    def advance(self) -> bool:
+    def process_next_chunk(self) -> bool:
         """Read the next chunk of input, and join and commit if it is time. Return False once both streams end."""
         left_s = self._join_at_s - self._clock.monotonic_s()
-        has_work = self._gathered or self._joiner.is_reloading
+        has_work = self._pending or self._joiner.is_reloading
         is_behind = self._joiner.watermark_us < self._inputs.watermark_us() - 1
         wait_s = _TAKE_S * (
             1 if self._unsaved or self._unwritten_bytes or is_behind else _IDLE_TAKES
         )
         taken = self._inputs.take(min(max(left_s, 0.0), _TAKE_S) if has_work else wait_s)
         if taken is not None:
-            self._gather(taken)
+            self._buffer_chunk(taken)
         now_s = self._clock.monotonic_s()
         if (
             now_s >= self._join_at_s
-            or self._inputs.have_ended
-            or self._gathered_rows >= DEFAULT_CHUNK_ROWS
-            or self._gathered_bytes >= _MOST_GATHERED_BYTES
+            or self._inputs.all_ended
+            or self._pending_rows >= DEFAULT_CHUNK_ROWS
+            or self._pending_bytes >= _MOST_GATHERED_BYTES
         ):
-            watermark_us, is_busy = self._inputs.watermark_us(), bool(self._gathered)
-            self._join(watermark_us)
+            watermark_us, is_busy = self._inputs.watermark_us(), bool(self._pending)
+            self._join_buffered(watermark_us)
             is_time = now_s >= self._committed_s + self._plan.commit_every_s
             if (
                 self._unsaved >= _MOST_UNSAVED
@@ -231,7 +231,7 @@ class JoinerProcess(Closing):
             ):
                 self.commit()
             self._join_at_s = self._next_join_s(watermark_us, is_busy=is_busy)
-        return not self._inputs.have_ended or self._joiner.watermark_us < AFTER_ALL
+        return not self._inputs.all_ended or self._joiner.watermark_us < AFTER_ALL
 
     def _next_join_s(self, watermark_us: int, *, is_busy: bool) -> float:
         """Return the time of the next join step, after a step up to `watermark_us`."""
@@ -241,27 +241,27 @@ class JoinerProcess(Closing):
         commit_s = self._committed_s + self._plan.commit_every_s
         return min(now_s + self._gather_s, commit_s)
 
-    def _gather(self, taken: StreamChunk) -> None:
+    def _buffer_chunk(self, taken: StreamChunk) -> None:
         records, span = taken.chunk.columns, taken.chunk.span
-        before = self._gathered.get(taken.stream)
+        before = self._pending.get(taken.stream)
         if before and not before[0].schema.equals(records.schema):
             # Concatenation could change the types of keys and times. The watermark already covers the new
             # records, so it must not be used yet.
-            self._join(BEFORE_ALL)
-        self._gathered.setdefault(taken.stream, []).append(records)
-        self._gathered_rows += records.num_rows
-        self._gathered_bytes += records.get_total_buffer_size()
+            self._join_buffered(BEFORE_ALL)
+        self._pending.setdefault(taken.stream, []).append(records)
+        self._pending_rows += records.num_rows
+        self._pending_bytes += records.get_total_buffer_size()
         self._unsaved += span.end - span.begin
 
-    def _join(self, watermark_us: int) -> None:
+    def _join_buffered(self, watermark_us: int) -> None:
         """Join the gathered records, and queue the results for the next commit."""
-        records = {stream: concatenated(batches) for stream, batches in self._gathered.items()}
-        self._gathered, self._gathered_rows, self._gathered_bytes = {}, 0, 0
+        records = {stream: concat_batches(batches) for stream, batches in self._pending.items()}
+        self._pending, self._pending_rows, self._pending_bytes = {}, 0, 0
         if ACTIONS in records:
-            records[ACTIONS] = self._pass_updates(records[ACTIONS])
+            records[ACTIONS] = self._forward_catalog_updates(records[ACTIONS])
         warned = {*self._joiner.warnings}
         joined = self._joiner.step(  # 1
-            records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.latest_us
+            records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.max_time_us
         )
         self._changes.add(joined)
         if joined.examples is not None:
@@ -273,28 +273,28 @@ class JoinerProcess(Closing):
                 self._warn_at[name] = 2 * count
                 logger.warning(message, count)
 
-    def _pass_updates(self, actions: pa.RecordBatch) -> pa.RecordBatch:
+    def _forward_catalog_updates(self, actions: pa.RecordBatch) -> pa.RecordBatch:
         """Queue the catalog updates among the actions for the next commit, and return the other actions."""
         plan = self._plan
         if plan.updates is None or not (is_update := plan.updates.matches(actions)).any():
             return actions
         # Joiners that all read the whole stream leave these records to the first.
         if plan.part == 0 or plan.partitioner is not None:
-            updates = where(actions, is_update)
+            updates = filter_rows(actions, is_update)
             if plan.event_time is not None:
                 updates = with_timestamps(updates, plan.event_time)
-            self._changes.examples.append(as_outside(updates) if plan.is_feed else updates)
-        return where(actions, ~is_update)
+            self._changes.examples.append(mark_as_external(updates) if plan.is_feed else updates)
+        return filter_rows(actions, ~is_update)
 
     def commit(self) -> None:
         """Save the joiner's state and write the finished examples. After an error, only close() works."""
-        if self._gathered:
-            self._join(self._inputs.watermark_us())
+        if self._pending:
+            self._join_buffered(self._inputs.watermark_us())
         elif self._joiner.is_reloading:
             # The first commit marks the examples that new settings make overdue as written.
-            self._join(BEFORE_ALL)
+            self._join_buffered(BEFORE_ALL)
         changes, joiner = self._changes, self._joiner
-        examples = concatenated(changes.examples) if changes.examples else None
+        examples = concat_batches(changes.examples) if changes.examples else None
         era = replace(self._state.eras[-1], watermark_us=joiner.watermark_us)
         state = replace(
             self._state,
@@ -310,28 +310,28 @@ class JoinerProcess(Closing):
             changes,
             examples,
             newest=joiner.segments.newest,
-            full=list(joiner.segments.full(self._first_open)),
-            oldest_us=joiner.oldest_us,
+            full=list(joiner.segments.full_segments(self._first_open_segment)),
+            oldest_us=joiner.remembered_since_us,
         )
         if examples is not None:
-            self._append(examples, state)  # 3
-        self._state, self._changes = state, Changes()
+            self._append_examples(examples, state)  # 3
+        self._state, self._changes = state, PendingChanges()
         self._unsaved = self._unwritten_bytes = 0
-        self._first_open = joiner.segments.newest
+        self._first_open_segment = joiner.segments.newest
         joiner.evict(self._plan.memory_bytes)
         self._committed_s = self._clock.monotonic_s()
-        if self._committed_s >= self._kept_s + _KEEP_EVERY_S:
-            self._keep()
+        if self._committed_s >= self._retention_updated_s + _KEEP_EVERY_S:
+            self._commit_source_offsets()
 
-    def _append(self, examples: pa.RecordBatch, state: JoinState) -> None:
+    def _append_examples(self, examples: pa.RecordBatch, state: JoinState) -> None:
         self._outputs.append(examples, state.sequence, state.partitions, state.partitioned_by)
 
-    def _keep(self) -> None:
-        self._kept_s = self._clock.monotonic_s()
+    def _commit_source_offsets(self) -> None:
+        self._retention_updated_s = self._clock.monotonic_s()
         for name, source in self._sources.items():
-            keeper = retained(source)
+            keeper = as_retaining_source(source)
             if keeper is not None:
-                keeper.keep(self._plan.consumer, self._state.positions.get(name, {}))
+                keeper.retain_from(self._plan.consumer_name, self._state.positions.get(name, {}))
 
     def close(self) -> None:
         """Stop reading and release the folder. Uncommitted records are read again on the next start."""
@@ -339,7 +339,7 @@ class JoinerProcess(Closing):
         self._outputs.close()
         self._store.close()
 
-    def _away_us(self) -> int:
+    def _downtime_us(self) -> int:
         """Return the joiner's downtime, plus how far its watermark was being held back when it stopped."""
         state, away_us = self._state, max(0, self._clock.now_us() - self._store.written_us)
         if state.watermark_us == BEFORE_ALL:
@@ -350,7 +350,7 @@ class JoinerProcess(Closing):
         """Restore the last commit, and make sure that its examples are in the sinks."""
         plan, saved = self._plan, self._store.state()
         state = JoinState(partitioner=plan.partitioner) if saved is None else saved
-        examples, outputs = self._store.examples(), self._outputs
+        examples, outputs = self._store.pending_examples(), self._outputs
         if state.partitioner != plan.partitioner:
             raise JoinStoreError(
                 f"the joiner state in {plan.folder} assigns requests to joiners by "
@@ -370,50 +370,52 @@ class JoinerProcess(Closing):
                 "previous folder, or a new stream for its examples"
             )
         if examples is not None:
-            self._append(examples, state)
+            self._append_examples(examples, state)
         state = replace(state, partitions=len(outputs), partitioned_by=plan.partitioned_by)
         # Shared sources pass on only this joiner's records.
         share = (plan.part, plan.parts) if plan.partitioner is None else (0, 1)
-        joiner = restored(plan.spec, state, self._store, *share, plan.memory_bytes)
-        return with_era(state, plan.spec, joiner.segments.newest), joiner
+        joiner = restore_joiner(plan.spec, state, self._store, *share, plan.memory_bytes)
+        return with_label_settings(state, plan.spec, joiner.segments.newest), joiner
 
 
-def restored(
+def restore_joiner(
     spec: JoinSpec, state: JoinState, store: JoinStore, part: int, parts: int, memory_bytes: int = 0
 ) -> Joiner:
     """Rebuild a joiner from its saved state. New label windows do not affect examples already written."""
 
-    def table() -> JoinEntries:
-        parked = ParkedRows(store.scratch_database(), spec.close_us + spec.remember_us)
+    def make_entries_table() -> JoinEntries:
+        parked = ParkedRows(store.scratch_database(), spec.close_delay_us + spec.remember_us)
         return JoinEntries(parked, memory_bytes // 2)
 
-    segments, spill = Segments(read=store.payload), store.scratch_file
-    joiner = Joiner(spec, segments, part=part, parts=parts, spill=spill, new_table=table)
+    segments, spill = Segments(read=store.load_columns), store.scratch_file
+    joiner = Joiner(
+        spec, segments, part=part, parts=parts, spill=spill, new_table=make_entries_table
+    )
     joiner.counts, joiner.watermark_us = replace(state.counts), state.watermark_us
 
     def with_phases(shown: NewImpressions) -> tuple[NewImpressions, U8]:
         phases = np.full(len(shown.keys), WAITING, np.uint8)
         eras = [era for era in state.eras if era.covers(shown.segment)]
-        phases[np.logical_or.reduce([era.written(shown.shown_us) for era in eras])] = WRITTEN
-        phases[np.logical_or.reduce([era.ended(shown.shown_us) for era in eras])] = ENDED
+        phases[np.logical_or.reduce([era.written_mask(shown.shown_us) for era in eras])] = WRITTEN
+        phases[np.logical_or.reduce([era.finalized_mask(shown.shown_us) for era in eras])] = ENDED
         return shown, phases
 
     saved = SavedImpressions(spec, lambda number: with_phases(store.impressions(number)))
     for shown, phases in map(with_phases, store.segments()):
-        joiner.restore_shown(shown, phases)
+        joiner.restore_impressions(shown, phases)
         saved.add(shown, phases)
     saved.seal()
     # Earlier settings must not cover new segments, even if all of their own have been deleted.
     segments.newest = max([segments.newest, *(era.end or 0 for era in state.eras)])
     for number, actions in store.actions():
         created = next(era for era in state.eras if era.covers(number))
-        joiner.restore_acted(_renumbered(actions, created.labels, spec))
+        joiner.restore_actions(_renumber_labels(actions, created.labels, spec))
     ends_us = [era.watermark_us - era.close_us for era in state.eras]
-    joiner.resume(saved, max(ends_us, default=2 * BEFORE_ALL), store.forgotten_us())
+    joiner.resume(saved, max(ends_us, default=2 * BEFORE_ALL), store.deleted_until_us())
     return joiner
 
 
-def _renumbered(actions: NewActions, labels: Sequence[str], spec: JoinSpec) -> NewActions:
+def _renumber_labels(actions: NewActions, labels: Sequence[str], spec: JoinSpec) -> NewActions:
     """Update the label indices of saved actions to match `spec`, and drop the actions of removed labels."""
     names = [label.name for label in spec.labels]
     if names == [*labels]:
@@ -422,13 +424,13 @@ def _renumbered(actions: NewActions, labels: Sequence[str], spec: JoinSpec) -> N
     now[:REPORTED] = -1
     now[: len(labels)] = [names.index(name) if name in names else -1 for name in labels]
     numbers = now[actions.labels]
-    return actions._replace(labels=numbers.astype(np.uint8)).where(numbers >= 0)
+    return actions._replace(labels=numbers.astype(np.uint8)).filter(numbers >= 0)
 
 
-def with_era(state: JoinState, spec: JoinSpec, segment: int) -> JoinState:
+def with_label_settings(state: JoinState, spec: JoinSpec, segment: int) -> JoinState:
     """Return the joiner state, noting that changed label settings apply from storage segment `segment`."""
     labels = tuple(label.name for label in spec.labels)
-    new = Era(spec.write_us, spec.close_us, labels, state.watermark_us)
+    new = SettingsEra(spec.write_delay_us, spec.close_delay_us, labels, state.watermark_us)
     if state.eras and replace(state.eras[-1], watermark_us=state.watermark_us) == new:
         return state
     ended = [replace(era, end=segment if era.end is None else era.end) for era in state.eras]

@@ -27,7 +27,7 @@ class RecentTimes:
         self.records = 0
         self._times: I64 = np.empty(0, np.int64)
 
-    def newest(self, times: I64, reached_us: int | None, now_us: int) -> int:
+    def add_times(self, times: I64, reached_us: int | None, now_us: int) -> int:
         """Add the partition's next event times. Return the latest that is not an outlier, or BEFORE_ALL.
 
         reached_us: The latest trusted event time in any partition, if known. New times are compared with it

@@ -12,12 +12,19 @@ import pyarrow.compute as pc
 
 from trilith.base.metrics import counter
 from trilith.ingest.arrow import arrow_array
-from trilith.ingest.joiner.keys import keys_of, request_keys
+from trilith.ingest.joiner.keys import compute_join_keys, request_keys
 from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REPORT, REQUEST, TIME, UNUSED, VALUE
 from trilith.ingest.stream.events import COUNTER, OUTSIDE
-from trilith.model.columns.arrow import empty_text, filled_words, lists_of, nulls, plain, take
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.columns.values import texts
+from trilith.model.columns.arrow import (
+    as_lists,
+    empty_text_mask,
+    filled_int64,
+    nulls,
+    simplify,
+    take_rows,
+)
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.values import as_strings
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import InputRows
 
@@ -71,7 +78,7 @@ class JoinCounts:
     reports_unmatched: int = _unused(reason="report unmatched")
 
     @property
-    def waiting(self) -> int:
+    def waiting_count(self) -> int:
         """The number of impressions that have been neither written as examples nor dropped yet."""
         ended = self.examples + self.duplicates + self.too_late + self.unusable_impressions
         return self.impressions - ended - self.discarded
@@ -88,7 +95,7 @@ class NewImpressions(NamedTuple):
     shown_us: I64
     is_held: Bool
 
-    def where(self, mask: Bool) -> NewImpressions:
+    def filter(self, mask: Bool) -> NewImpressions:
         """Return the impressions selected by a mask."""
         return NewImpressions(
             self.segment, self.keys[mask], self.shown_us[mask], self.is_held[mask]
@@ -103,13 +110,13 @@ class NewActions(NamedTuple):
     values: F64
     times_us: I64
 
-    def where(self, mask: Bool) -> NewActions:
+    def filter(self, mask: Bool) -> NewActions:
         """Return the actions selected by a mask."""
         return NewActions(
             self.keys[mask], self.labels[mask], self.values[mask], self.times_us[mask]
         )
 
-    def followed_by(self, more: NewActions) -> NewActions:
+    def concat(self, more: NewActions) -> NewActions:
         return NewActions(
             np.concatenate([self.keys, more.keys]),
             np.concatenate([self.labels, more.labels]),
@@ -118,78 +125,78 @@ class NewActions(NamedTuple):
         )
 
 
-def actions_for(
+def extract_actions(
     records: pa.RecordBatch, labels: Sequence[LabelSpec], latest_us: int
 ) -> tuple[NewActions, Bool]:
     """Extract user actions, repeated for each label that they match, and a mask of the valid ones."""
     # Without an action column, every record counts as unusable.
     wanted = [np.arange(records.num_rows)]
     if ACTION in records.schema.names:
-        names = texts(records[ACTION])[0]
-        wanted = [np.flatnonzero(_equal(names, label.action)) for label in labels]
+        names = as_strings(records[ACTION])[0]
+        wanted = [np.flatnonzero(_equals_mask(names, label.action)) for label in labels]
     numbers = np.repeat(np.arange(len(wanted), dtype=np.uint8), [len(rows) for rows in wanted])
     records = records.take(arrow_array(np.concatenate(wanted)))
-    keys, usable = keys_of(records)
+    keys, usable = compute_join_keys(records)
     times_us, timed = event_times(records, latest_us)
     usable &= timed & (ACTION in records.schema.names)
     values = np.ones(len(numbers))
     if VALUE in records.schema.names:
-        found = numbers_of(records[VALUE])
-        values = np.where(found.missing, 1.0, found.values)
+        found = parse_numbers(records[VALUE])
+        values = np.where(found.missing_mask, 1.0, found.values)
         usable &= np.isfinite(values)
     return NewActions(keys, numbers, values, times_us), usable
 
 
-def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
+def unused_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
     """Extract clients' reports of responses not shown, with a mask of the valid ones. None if absent."""
-    rows = _rows_with(records, UNUSED)
+    rows = _rows_with_action(records, UNUSED)
     if not len(rows):
         return None
     records = records.take(arrow_array(rows))
-    keys, has_request = keys_of(records)
+    keys, has_request = compute_join_keys(records)
     times_us, timed = event_times(records, latest_us)
     labels = np.full(len(rows), UNUSED_REQUEST, np.uint8)
     if ITEM in records.schema.names:
-        labels[~empty_text(texts(records[ITEM])[0])] = UNUSED_ITEM
+        labels[~empty_text_mask(as_strings(records[ITEM])[0])] = UNUSED_ITEM
     return NewActions(keys, labels, np.ones(len(rows)), times_us), has_request & timed
 
 
-def reports_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
+def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
     """Extract clients' reports of shown items, with a mask of the valid ones. None if absent.
 
     The reports are in time order. Each yields an action for its request (see request_keys), whose value is the
     length of its list, and then one per item, whose value is its index in that list.
     """
-    rows = _rows_with(records, REPORT)
+    rows = _rows_with_action(records, REPORT)
     if not len(rows):
         return None
     records = records.take(arrow_array(rows))
-    keys, usable = keys_of(records)
+    keys, usable = compute_join_keys(records)
     times_us, timed = event_times(records, latest_us)
-    column = plain(records[ITEMS]) if ITEMS in records.schema.names else pa.nulls(len(rows))
+    column = simplify(records[ITEMS]) if ITEMS in records.schema.names else pa.nulls(len(rows))
     usable &= timed & ~nulls(column)
     keys, of, positions = request_keys(keys), np.arange(len(rows)), np.zeros(len(rows))
     if usable.any():
-        lists = lists_of(column)
+        lists = as_lists(column)
         items, offsets = lists.values, lists.offsets
         owners = np.repeat(of, positions := np.diff(offsets))
         at = np.flatnonzero(usable[owners] & ~nulls(items))
         owners = owners[at]
-        listed = {REQUEST: take(records[REQUEST], owners), ITEM: take(items, at)}
-        keys = np.concatenate([keys, keys_of(pa.RecordBatch.from_pydict(listed))[0]])
+        listed = {REQUEST: take_rows(records[REQUEST], owners), ITEM: take_rows(items, at)}
+        keys = np.concatenate([keys, compute_join_keys(pa.RecordBatch.from_pydict(listed))[0]])
         of, positions = np.append(of, owners), np.append(positions, at - offsets[owners])
     order = np.lexsort((of, times_us[of]))
     of, labels = of[order], np.full(len(of), REPORTED, np.uint8)
     return NewActions(keys[order], labels, positions[order].astype(float), times_us[of]), usable[of]
 
 
-def _rows_with(records: pa.RecordBatch, action: str) -> I64:
+def _rows_with_action(records: pa.RecordBatch, action: str) -> I64:
     if ACTION not in records.schema.names:
         return np.empty(0, np.int64)
-    return np.flatnonzero(_equal(texts(records[ACTION])[0], action))
+    return np.flatnonzero(_equals_mask(as_strings(records[ACTION])[0], action))
 
 
-def without_times_after(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBatch:
+def null_future_times(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBatch:
     """Return the records, with event times later than `latest_us` (int64[n]) replaced by null."""
     times_us, known = event_times(records, AFTER_ALL)
     absurd = known & (times_us > latest_us)
@@ -201,7 +208,7 @@ def without_times_after(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBat
     return records.set_column(place, TIME, pc.if_else(arrow_array(absurd), nothing, column))
 
 
-def as_outside(records: pa.RecordBatch) -> pa.RecordBatch:
+def mark_as_external(records: pa.RecordBatch) -> pa.RecordBatch:
     """Mark records as coming from outside a feed."""
     own = records.select([name for name in records.schema.names if name != COUNTER])
     return own.append_column(COUNTER, pa.repeat(OUTSIDE, records.num_rows))
@@ -214,8 +221,8 @@ def with_timestamps(records: pa.RecordBatch, spec: EventTimeSpec) -> pa.RecordBa
     """
     times_us, known = event_times(records, AFTER_ALL)
     rows = InputRows(records, times_us)
-    if rows.says(spec.column):
-        given = ~nulls(plain(records[spec.column]))
+    if rows.has_typed_column(spec.column):
+        given = ~nulls(simplify(records[spec.column]))
         try:
             times_us, known = np.where(given, spec.extract(rows), times_us), known | given
             known[[at for at in rows.rejections if given[at]]] = False
@@ -232,15 +239,15 @@ def event_times(records: pa.RecordBatch, latest_us: int) -> tuple[I64, Bool]:
         return np.zeros(records.num_rows, np.int64), np.zeros(records.num_rows, np.bool_)
     column = records[TIME]
     if pa.types.is_integer(column.type):
-        times_us, known = filled_words(column), ~nulls(column)
+        times_us, known = filled_int64(column), ~nulls(column)
     else:
-        values = numbers_of(column).values
+        values = parse_numbers(column).values
         known = np.abs(values) < AFTER_ALL
         times_us = np.where(known, values, 0.0).astype(np.int64)
     return times_us, known & (times_us > BEFORE_ALL) & (times_us <= latest_us)
 
 
-def _equal(texts: Any, text: str) -> Bool:
+def _equals_mask(texts: Any, text: str) -> Bool:
     equal: Any = pc.equal(texts, pa.scalar(text))
     mask: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
     return mask

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.joiner.parked import ROW, places_of
+from trilith.ingest.joiner.parked import ROW, find_address_indices
 from trilith.ingest.joiner.records import BEFORE_ALL
 from trilith.ingest.kernels.joining import NEVER
 
@@ -35,9 +35,11 @@ class SavedImpressions:
     def __init__(self, spec: JoinSpec, read: ReadSegment) -> None:
         self._read = read
         # By phase, the time after which an impression is due. A finished one is then forgotten.
-        write_us = 2 * BEFORE_ALL if spec.write_us is None else spec.write_us
-        self._waits_us = np.array([write_us, spec.close_us, spec.close_us + spec.remember_us])
-        self._numbers: list[int] = []
+        write_us = 2 * BEFORE_ALL if spec.write_delay_us is None else spec.write_delay_us
+        self._waits_us = np.array(
+            [write_us, spec.close_delay_us, spec.close_delay_us + spec.remember_us]
+        )
+        self._segment_numbers: list[int] = []
         self._added: list[tuple[U64, int]] = []
         # The earliest due time in each segment, or NEVER once the whole segment is loaded.
         self._due_us: I64 = np.empty(0, np.int64)
@@ -55,9 +57,11 @@ class SavedImpressions:
         if own.any():
             requests = shown.keys[:, 1][own]
             requests = requests[np.append(requests[1:] != requests[:-1], [True])]
-            addresses = requests & ~_SEGMENT_MASK | np.uint64(len(self._numbers))
-            self._numbers.append(shown.segment)
-            self._added.append((addresses, int(self._due(shown.shown_us, phases)[own].min())))
+            addresses = requests & ~_SEGMENT_MASK | np.uint64(len(self._segment_numbers))
+            self._segment_numbers.append(shown.segment)
+            self._added.append(
+                (addresses, int(self._due_times_us(shown.shown_us, phases)[own].min()))
+            )
 
     def seal(self) -> None:
         if self._added:
@@ -68,23 +72,23 @@ class SavedImpressions:
 
     def take(self, requests: U64) -> np.ndarray:
         """Return the impressions of the requests with these hashes, unless they were returned before."""
-        places = places_of(self._addresses, requests, _SEGMENT_MASK)
+        places = find_address_indices(self._addresses, requests, _SEGMENT_MASK)
         places = places[~self._is_taken[places]]
         self._is_taken[places] = True
         addresses, found = self._addresses[places], [np.empty(0, ROW)]
         indices = addresses & _SEGMENT_MASK
         for index in np.unique(indices).tolist():
-            shown, phases = self._read(self._numbers[index])
+            shown, phases = self._read(self._segment_numbers[index])
             wanted, own = addresses[indices == index], shown.keys[:, 1] & ~_SEGMENT_MASK | index
             is_wanted = wanted.take(np.searchsorted(wanted, own), mode="clip") == own
             at = np.flatnonzero(is_wanted & ~shown.is_held)
             rows = np.zeros(len(at), ROW)
             rows["low"], rows["high"] = shown.keys[at].T
             rows["shown_us"], rows["phase"] = shown.shown_us[at], phases[at]
-            rows["due_us"] = self._due(shown.shown_us[at], phases[at])
+            rows["due_us"] = self._due_times_us(shown.shown_us[at], phases[at])
             rows["segments"], rows["places"] = shown.segment, at
             # Negative numbers put these impressions before all new ones, in their order of arrival.
-            rows["serial"] = ((index - len(self._numbers)) << 32) + at
+            rows["serial"] = ((index - len(self._segment_numbers)) << 32) + at
             found.append(rows)
         return np.concatenate(found)
 
@@ -100,10 +104,10 @@ class SavedImpressions:
             is_due = first_us <= max(overdue_us, due_us)
             index = self._due_us.argmin() if is_due else np.flatnonzero(self._due_us != NEVER)[-1]
             self._due_us[index] = NEVER
-            shown, _ = self._read(self._numbers[index])
+            shown, _ = self._read(self._segment_numbers[index])
             count += len(shown.keys)
             yield self.take(shown.keys[:, 1])
 
-    def _due(self, shown_us: I64, phases: U8) -> I64:
+    def _due_times_us(self, shown_us: I64, phases: U8) -> I64:
         due_us: I64 = np.maximum(shown_us + self._waits_us[phases], BEFORE_ALL)
         return due_us

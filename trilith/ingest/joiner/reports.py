@@ -11,11 +11,11 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.joiner.entries import ENDED, NOT_SHOWN, WAITING, WRITTEN, JoinEntries
-from trilith.ingest.joiner.keys import is_request, request_keys
+from trilith.ingest.joiner.keys import request_key_mask, request_keys
 from trilith.ingest.joiner.spec import PLANNED, POSITION, PROPENSITY
 from trilith.ingest.joiner.written_keys import WrittenKeys
-from trilith.model.columns.arrow import without
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.arrow import nullify_where
+from trilith.model.columns.numbers import parse_numbers
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I32, I64, U64, Bool
@@ -46,41 +46,41 @@ class HeldCandidates:
 
     def restore(self, shown: NewImpressions, is_ended: Bool) -> None:
         """Restore the candidates among the impressions of a saved segment."""
-        held, expired = shown.is_held & ~is_ended, shown.where(shown.is_held & is_ended)
-        self.hold(shown.where(held), np.flatnonzero(held))
+        held, expired = shown.is_held & ~is_ended, shown.filter(shown.is_held & is_ended)
+        self.hold(shown.filter(held), np.flatnonzero(held))
         requests, first = np.unique(expired.keys[:, 1], return_index=True)
         self._expired.add(requests, expired.shown_us[first])
         self._expired.add(expired.keys[:, 0], expired.shown_us)
 
     def restore_reports(self, reports: NewActions) -> None:
         """Restore saved reports, except those of expired candidates, which must not count as unmatched."""
-        self.report(reports.where(~self._expired.contains_ever(reports.keys[:, 0])))
+        self.record_reports(reports.filter(~self._expired.ever_contains(reports.keys[:, 0])))
 
-    def unseen(self, keys: U64, shown_us: I64, ended_us: int) -> I64:
+    def unseen_indices(self, keys: U64, shown_us: I64, ended_us: int) -> I64:
         """Return the indices of the candidates that are not duplicates. Those up to `ended_us` may have expired."""
         is_new = shown_us > ended_us
         is_new[~is_new] = ~self._expired.contains(keys[~is_new, 0], shown_us[~is_new])
         rows = np.flatnonzero(is_new)
-        return rows[self._table.first_of_each(self._table.find(keys[rows]))]
+        return rows[self._table.first_new_indices(self._table.find_or_create(keys[rows]))]
 
     def hold(self, candidates: NewImpressions, places: I64) -> U64:
         """Hold unseen candidates, which are at `places` of their segment. Return the keys of those reported."""
         table = self._table
         keys = np.concatenate([candidates.keys, request_keys(candidates.keys)])
-        entries = table.find(keys)
-        new = table.first_of_each(entries)
+        entries = table.find_or_create(keys)
+        new = table.first_new_indices(entries)
         entries, rows = entries[new], new % len(places)
         table.phase[entries] = WAITING
         table.shown_us[entries] = candidates.shown_us[rows]
         table.segments[entries], table.places[entries] = candidates.segment, places[rows]
-        table.set_due(entries, candidates.shown_us[rows] + self._spec.close_us)
+        table.set_due(entries, candidates.shown_us[rows] + self._spec.close_delay_us)
         return keys[new[table.reported[entries] > 0]]
 
-    def placed(self, reports: NewActions) -> NewActions:
-        """Return the result of reports_in() with positions, which continue after a request's earlier reports."""
+    def assign_positions(self, reports: NewActions) -> NewActions:
+        """Return the result of shown_reports() with positions, which continue after a request's earlier reports."""
         table = self._table
-        entries, values = table.find(reports.keys), reports.values.copy()
-        bounds = np.append(np.flatnonzero(is_request(reports.keys)), len(entries))
+        entries, values = table.find_or_create(reports.keys), reports.values.copy()
+        bounds = np.append(np.flatnonzero(request_key_mask(reports.keys)), len(entries))
         requests = entries[bounds[:-1]]
         _, of, counts = np.unique(requests, return_inverse=True, return_counts=True)
         known: dict[np.int32, float] = {}
@@ -96,13 +96,13 @@ class HeldCandidates:
             known[own[0]] = max(end, indices[0])
         return reports._replace(values=values)
 
-    def report(self, reports: NewActions) -> U64:
+    def record_reports(self, reports: NewActions) -> U64:
         """Record reported items, and return the keys of those that are held. An item's first report counts."""
         table = self._table
-        entries = table.find(reports.keys)
+        entries = table.find_or_create(reports.keys)
         first = np.unique(table.serial[entries], return_index=True)[1]
         first = first[table.reported[entries[first]] == 0]
-        whole, reported = is_request(reports.keys), reports.values.astype(np.uint32) + 1
+        whole, reported = request_key_mask(reports.keys), reports.values.astype(np.uint32) + 1
         np.maximum.at(table.reported, entries[whole], reported[whole])
         entries = entries[first]
         table.reported[entries] = np.maximum(table.reported[entries], reported[first])
@@ -114,34 +114,36 @@ class HeldCandidates:
 
     def impressions(self, keys: U64) -> list[tuple[pa.RecordBatch, U64, I64]]:
         """Return the rows, keys and event times of reported candidates, slate by slate in the reported order."""
-        table, keys = self._table, keys[~is_request(keys)]
+        table, keys = self._table, keys[~request_key_mask(keys)]
         if not len(keys):
             return []
-        entries = table.find(keys)
+        entries = table.find_or_create(keys)
         order = np.lexsort((table.reported[entries], keys[:, 1], table.shown_us[entries]))
         entries = entries[order]
         rows = self._segments.take(table.segments[entries], table.places[entries])
         columns: dict[str, Any] = dict(zip(rows.schema.names, rows.columns, strict=True))
         columns[POSITION] = table.reported[entries].astype(np.int64) - 1
         if PROPENSITY in columns:
-            is_moved = numbers_of(columns[PLANNED]).values != columns[POSITION]
-            columns[PROPENSITY] = without(columns[PROPENSITY], is_moved)
+            is_moved = parse_numbers(columns[PLANNED]).values != columns[POSITION]
+            columns[PROPENSITY] = nullify_where(columns[PROPENSITY], is_moved)
         return [(pa.RecordBatch.from_pydict(columns), keys[order], table.shown_us[entries])]
 
     def expire(self, watermark_us: int) -> tuple[U64, int]:
         """Drop old entries. Return the hashes of the unreported requests, and the number of unmatched reports."""
         parts = self._table.take_due_in_parts(watermark_us)
-        unreported, unmatched = zip(*(self._drop(due, watermark_us) for due in parts), strict=True)
-        self._expired.forget(watermark_us - self._spec.close_us - self._spec.remember_us)
+        unreported, unmatched = zip(
+            *(self._drop_due(due, watermark_us) for due in parts), strict=True
+        )
+        self._expired.drop_before(watermark_us - self._spec.close_delay_us - self._spec.remember_us)
         return np.concatenate(unreported), len(np.unique(np.concatenate(unmatched)))
 
-    def _drop(self, due: I32, watermark_us: int) -> tuple[U64, U64]:
+    def _drop_due(self, due: I32, watermark_us: int) -> tuple[U64, U64]:
         table = self._table
         is_held = table.shown_us[due] != NOT_SHOWN
         unmatched = due[~is_held & (table.phase[due] == WAITING)]
         table.phase[due], table.phase[unmatched] = ENDED, WRITTEN
         # A report waits for as long as its candidates are accepted. After that, a new report counts again.
-        until_us = watermark_us + self._spec.close_us + self._spec.remember_us
+        until_us = watermark_us + self._spec.close_delay_us + self._spec.remember_us
         table.set_due(unmatched, np.full(len(unmatched), until_us))
         table.reported[due[~is_held & (table.phase[due] == ENDED)]] = 0
         held = due[is_held]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import arrow_array, concatenated
+from trilith.ingest.arrow import arrow_array, concat_batches
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -49,7 +49,7 @@ class Segments:
         self._segments: dict[int, _Segment] = {}
         # The numbers of the segments in memory.
         self._loaded: set[int] = set()
-        self._gone: list[int] = []
+        self._dropped_segments: list[int] = []
         self.newest = 0
         # The size of the segments in memory.
         self.n_bytes = 0
@@ -84,12 +84,15 @@ class Segments:
     def take(self, segments: I32, places: I32) -> pa.RecordBatch:
         """Return the stored impression rows in the requested order. Columns that a segment lacks are null."""
         if segments[0] == segments[-1] and (segments == segments[0]).all():
-            return self._rows(int(segments[0]), places)
+            return self._read_rows(int(segments[0]), places)
         order = np.argsort(segments, kind="stable")
         numbers, starts = np.unique(segments[order], return_index=True)
         parts = np.split(places[order], starts[1:])
-        taken = concatenated(
-            [self._rows(number, part) for number, part in zip(numbers.tolist(), parts, strict=True)]
+        taken = concat_batches(
+            [
+                self._read_rows(number, part)
+                for number, part in zip(numbers.tolist(), parts, strict=True)
+            ]
         )
         if (order[1:] > order[:-1]).all():
             return taken
@@ -97,10 +100,10 @@ class Segments:
         back[order] = np.arange(len(order))
         return taken.take(arrow_array(back))
 
-    def _rows(self, number: int, places: I32) -> pa.RecordBatch:
+    def _read_rows(self, number: int, places: I32) -> pa.RecordBatch:
         if self._read is not None and number not in self._loaded:
             return self._read(number, places)
-        return _taken(self.whole(number), places)
+        return _take_rows(self.load_segment(number), places)
 
     def release(self, segments: I32) -> None:
         """Mark rows as no longer needed, given each row's segment number. Unneeded segments are dropped."""
@@ -109,18 +112,18 @@ class Segments:
             self._segments[number].waiting -= count
             self._drop_if_done(number)
 
-    def take_gone(self) -> list[int]:
+    def take_released(self) -> list[int]:
         """Return the segments that have become unneeded since the last call."""
-        gone, self._gone = self._gone, []
+        gone, self._dropped_segments = self._dropped_segments, []
         return gone
 
-    def full(self, since: int) -> Iterator[tuple[int, pa.RecordBatch]]:
+    def full_segments(self, since: int) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Yield the full segments of stored impressions whose number is `since` or higher."""
         for number in range(since, self.newest):
             if number in self._segments:
-                yield number, self.whole(number)
+                yield number, self.load_segment(number)
 
-    def forget(self, most_bytes: int) -> None:
+    def evict(self, most_bytes: int) -> None:
         """Evict full segments until memory use is at most `most_bytes`. All must have been saved."""
         for number in sorted(self._loaded, reverse=True):
             if self.n_bytes <= most_bytes:
@@ -136,14 +139,14 @@ class Segments:
         if self._segments[number].waiting == 0 and number != self.newest:
             self.n_bytes -= self._segments.pop(number).n_bytes
             self._loaded.discard(number)
-            self._gone.append(number)
+            self._dropped_segments.append(number)
 
-    def whole(self, number: int) -> pa.RecordBatch:
+    def load_segment(self, number: int) -> pa.RecordBatch:
         """Return all rows of a segment, loading it if it was evicted."""
         segment = self._segments[number]
         if len(segment.parts) != 1:
             if segment.parts:
-                rows = concatenated(segment.parts)
+                rows = concat_batches(segment.parts)
             elif self._load is not None:
                 rows = self._load(number)
                 self._loaded.add(number)
@@ -155,7 +158,7 @@ class Segments:
         return segment.parts[0]
 
 
-def _taken(rows: pa.RecordBatch, places: I32) -> pa.RecordBatch:
+def _take_rows(rows: pa.RecordBatch, places: I32) -> pa.RecordBatch:
     first, n = int(places[0]), len(places)
     if places[-1] - first == n - 1 and (places[1:] > places[:-1]).all():
         return rows.slice(first, n)

@@ -96,7 +96,7 @@ class JoinSpec:
         if has_first != (self.first_us is not None):
             advice = "needs a first window" if has_first else "has no first window; remove it"
             raise JoinSpecError(f"policy {self.policy} {advice}")
-        if self.first_us is not None and not 0 < self.first_us < self.longest_us:
+        if self.first_us is not None and not 0 < self.first_us < self.longest_window_us:
             raise JoinSpecError(
                 "first_window must be longer than 0 and shorter than the longest label window"
             )
@@ -107,22 +107,22 @@ class JoinSpec:
             )
 
     @property
-    def longest_us(self) -> int:
+    def longest_window_us(self) -> int:
         return max(label.window_us for label in self.labels)
 
     @property
-    def close_us(self) -> int:
+    def close_delay_us(self) -> int:
         """The delay in microseconds after an impression by which its example and late labels are written."""
-        return self.longest_us if self.policy != "drop" else self.first_us or 0
+        return self.longest_window_us if self.policy != "drop" else self.first_us or 0
 
     @property
-    def write_us(self) -> int | None:
+    def write_delay_us(self) -> int | None:
         """The time after an impression at which its example is written, or None for immediately."""
         if self.policy == "fake_negatives":
             return None
-        return self.first_us if self.first_us is not None else self.longest_us
+        return self.first_us if self.first_us is not None else self.longest_window_us
 
     @property
-    def corrects(self) -> bool:
+    def emits_corrections(self) -> bool:
         """Whether an example may be written again with corrected labels when a late action arrives."""
         return self.policy in ("fake_negatives", "two_windows")

@@ -31,7 +31,7 @@ class JoinStatus:
     earlier: JoinCounts | None = None
 
 
-class JoinWatch:
+class JoinStallDetector:
     """A stall detector for the joiner, which joins impressions with user actions. Any thread may read it.
 
     The joiner stalls if a step takes too long, or if its event-time watermark stops while impressions wait.
@@ -44,39 +44,39 @@ class JoinWatch:
         self._fault = ""
         self._timeout_s = 0.0
         self._watermark_us = 0
-        self._moved_s: float | None = None
-        self._stepped_s = self._held_back_s = 0.0
+        self._watermark_moved_s: float | None = None
+        self._last_step_s = self._held_back_s = 0.0
         self._compiled_s = self._sampled_s = float("-inf")
         self._samples: deque[JoinCounts] = deque(maxlen=RECENT_MINUTES * 60 // _SAMPLE_S + 1)
-        after_compile(self._note_compilation)
+        after_compile(self._record_compilation)
 
-    def begin(self, timeout_s: float) -> None:
+    def mark_started(self, timeout_s: float) -> None:
         """Record that joining has started. It stalls if event time does not advance for `timeout_s`."""
         self._fault, self._timeout_s = "", timeout_s
-        self._moved_s = self._stepped_s = self._clock.monotonic_s()
+        self._watermark_moved_s = self._last_step_s = self._clock.monotonic_s()
 
     def record(self, counts: JoinCounts, watermark_us: int, held_back_s: float = 0.0) -> None:
         """Record a completed join step. `held_back_s` extends the stall timeout by an expected delay."""
         self._held_back_s = held_back_s
-        self._counts, self._stepped_s = counts, self._clock.monotonic_s()
-        if self._stepped_s >= self._sampled_s + _SAMPLE_S:
+        self._counts, self._last_step_s = counts, self._clock.monotonic_s()
+        if self._last_step_s >= self._sampled_s + _SAMPLE_S:
             self._samples.append(replace(counts))
-            self._sampled_s = self._stepped_s
-        if watermark_us != self._watermark_us or not counts.waiting:
-            self._watermark_us, self._moved_s = watermark_us, self._stepped_s
+            self._sampled_s = self._last_step_s
+        if watermark_us != self._watermark_us or not counts.waiting_count:
+            self._watermark_us, self._watermark_moved_s = watermark_us, self._last_step_s
 
-    def fail(self, fault: str) -> None:
-        """Record that joining has stopped with an error. The next begin() clears the error."""
-        self._fault, self._moved_s = fault, None
+    def record_failure(self, fault: str) -> None:
+        """Record that joining has stopped with an error. The next mark_started() clears the error."""
+        self._fault, self._watermark_moved_s = fault, None
 
     @property
     def state(self) -> JoinStatus:
-        moved_s, now_s = self._moved_s, self._clock.monotonic_s()
+        moved_s, now_s = self._watermark_moved_s, self._clock.monotonic_s()
         earlier = self._samples[0] if self._samples else None
         if moved_s is None or is_compiling():
             return JoinStatus(self._counts, self._fault, earlier=earlier)
         step_s, still_s = (
-            now_s - max(at_s, self._compiled_s) for at_s in (self._stepped_s, moved_s)
+            now_s - max(at_s, self._compiled_s) for at_s in (self._last_step_s, moved_s)
         )
         if step_s <= _STEP_S:
             step_s = 0.0
@@ -84,5 +84,5 @@ class JoinWatch:
             still_s = 0.0
         return JoinStatus(self._counts, self._fault, max(step_s, still_s), earlier)
 
-    def _note_compilation(self) -> None:
+    def _record_compilation(self) -> None:
         self._compiled_s = self._clock.monotonic_s()

@@ -21,7 +21,7 @@ import msgpack
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import arrow_array, concatenated, in_parts, without_views
+from trilith.ingest.arrow import arrow_array, concat_batches, split_batch, without_views
 from trilith.ingest.errors import JoinStoreError
 from trilith.ingest.joiner.database import Database, keys_between
 from trilith.ingest.joiner.records import (
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.base.arrays import I32, I64, Bool
-    from trilith.ingest.joiner.joiner import Joined
+    from trilith.ingest.joiner.joiner import JoinStepResult
     from trilith.ps.stream import Positions
 
 # Only a joiner that has met reports of shown items writes version 4, so that others can be downgraded.
@@ -69,7 +69,7 @@ _TIDY_EVERY = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Era:
+class SettingsEra:
     """A period with unchanged join settings. It covers the stored segments before `end`, or all if None.
 
     labels: The label names, which saved actions refer to by index. See JoinSpec for write_us and close_us.
@@ -86,13 +86,13 @@ class Era:
         """Return whether a stored segment of events was created before this settings period ended."""
         return self.end is None or segment < self.end
 
-    def written(self, shown_us: I64) -> Bool:
+    def written_mask(self, shown_us: I64) -> Bool:
         """Return a mask of the impressions whose example was written while these join settings applied."""
         if self.write_us is None:
             return np.ones(len(shown_us), np.bool_)
         return shown_us + self.write_us <= self.watermark_us
 
-    def ended(self, shown_us: I64) -> Bool:
+    def finalized_mask(self, shown_us: I64) -> Bool:
         """Return a mask of the impressions whose labels were final when this settings period ended."""
         return shown_us + self.close_us <= self.watermark_us
 
@@ -104,7 +104,7 @@ class JoinState:
     positions: The next unread offsets, by stream and partition.
     sequence: The sequence number of the latest batch of examples, or 0 if there was none.
     partitions: The number of output partitions of that batch, which is split by the column `partitioned_by`.
-    partitioner: The Kafka hash that assigns requests to joiners. None means ingest.joiner.keys.in_part.
+    partitioner: The Kafka hash that assigns requests to joiners. None means ingest.joiner.keys.joiner_key_mask.
     """
 
     positions: dict[str, Positions] = field(default_factory=dict)
@@ -112,7 +112,7 @@ class JoinState:
     watermark_us: int = BEFORE_ALL
     sequence: int = 0
     counts: JoinCounts = field(default_factory=JoinCounts)
-    eras: tuple[Era, ...] = ()
+    eras: tuple[SettingsEra, ...] = ()
     partitions: int = 1
     partitioned_by: str = REQUEST
     partitioner: str | None = None
@@ -140,13 +140,13 @@ class JoinState:
                 **found,
                 "counts": JoinCounts(**found["counts"]),
                 "eras": tuple(
-                    Era(**{**era, "labels": tuple(era["labels"])}) for era in found["eras"]
+                    SettingsEra(**{**era, "labels": tuple(era["labels"])}) for era in found["eras"]
                 ),
             }
         )
 
 
-class Changes:
+class PendingChanges:
     """The joiner's state changes and new examples since the last commit."""
 
     def __init__(self) -> None:
@@ -155,7 +155,7 @@ class Changes:
         self.gone: list[int] = []
         self.examples: list[pa.RecordBatch] = []
 
-    def add(self, joined: Joined) -> None:
+    def add(self, joined: JoinStepResult) -> None:
         self.shown += joined.shown
         self.acted += [] if joined.acted is None else [joined.acted]
         self.examples += [] if joined.examples is None else [joined.examples]
@@ -214,37 +214,39 @@ class JoinStore:
 
     def state(self) -> JoinState | None:
         """Return the state as of the last commit, or None if there was no commit."""
-        with self._database.reading() as transaction:
+        with self._database.read_transaction() as transaction:
             data = transaction.get(_STATE)
         return None if data is None else JoinState.decode(data)
 
-    def forgotten_us(self) -> int | None:
+    def deleted_until_us(self) -> int | None:
         """Return the event time up to which keys or actions may have been deleted, or None if none was saved."""
-        with self._database.reading() as transaction:
+        with self._database.read_transaction() as transaction:
             data = transaction.get(_FORGOTTEN)
         return None if data is None else int(msgpack.unpackb(data))
 
-    def examples(self) -> pa.RecordBatch | None:
+    def pending_examples(self) -> pa.RecordBatch | None:
         """Return the examples of the last commit, or None if they are known to have reached the sinks."""
-        with self._database.reading() as transaction:
+        with self._database.read_transaction() as transaction:
             data = transaction.get(_EXAMPLES)
-        return None if data is None else _decoded(data)
+        return None if data is None else _decode_rows(data)
 
-    def settle(self) -> None:
+    def clear_pending_examples(self) -> None:
         """Delete the saved copy of the last commit's examples, so that a restart does not append them again."""
         self._database.write(lambda transaction: transaction.delete(_EXAMPLES))
 
-    def payload(self, segment: int, places: I32) -> pa.RecordBatch:
+    def load_columns(self, segment: int, places: I32) -> pa.RecordBatch:
         """Load the columns of the impressions at these places of a segment, in this order."""
         wanted, begin, end, parts = np.sort(places), 0, 0, []
-        with self._database.reading() as transaction:
+        with self._database.read_transaction() as transaction:
             for key in _piece_keys(transaction, _PAYLOAD, segment):
                 # Earlier releases saved whole pieces, whose keys have no range of rows.
-                rows = _decoded(transaction.get(key)) if len(key) == _PIECE_KEY_BYTES else None
+                rows = _decode_rows(transaction.get(key)) if len(key) == _PIECE_KEY_BYTES else None
                 count = _PLACE.unpack_from(key, _PIECE_KEY_BYTES)[1] if rows is None else len(rows)
                 first, end = end, bisect_left(wanted, begin + count)
                 if first < end:
-                    rows = _decoded(transaction.get(key)) if rows is None else without_views(rows)
+                    rows = (
+                        _decode_rows(transaction.get(key)) if rows is None else without_views(rows)
+                    )
                     own = wanted[first:end] - begin
                     is_all = len(own) == count and np.array_equal(own, np.arange(count))
                     parts.append(rows if is_all else rows.take(arrow_array(own)))
@@ -252,48 +254,50 @@ class JoinStore:
                     break
                 begin += count
         if np.array_equal(wanted, places):
-            return concatenated(parts)
-        return concatenated(parts).take(arrow_array(wanted.searchsorted(places)))
+            return concat_batches(parts)
+        return concat_batches(parts).take(arrow_array(wanted.searchsorted(places)))
 
     def segments(self) -> Iterator[NewImpressions]:
         """Yield the impressions of each saved segment, oldest first. A segment of only actions has none."""
-        for number in self._numbers():
+        for number in self._segment_numbers():
             shown = self.impressions(number)
-            self._record(_KEYS, number, shown.shown_us)
+            self._track_newest_time(_KEYS, number, shown.shown_us)
             yield shown
 
     def impressions(self, segment: int) -> NewImpressions:
         """Return the keys and times of a segment's impressions."""
-        words = self._saved(_KEYS, segment, _KEY).view("<u8").reshape(-1, 3)
+        words = self._read_array(_KEYS, segment, _KEY).view("<u8").reshape(-1, 3)
         saved_us = words[:, 2].view("<i8")
         is_held = saved_us > AFTER_ALL
         return NewImpressions(segment, words[:, :2], saved_us - is_held * _HELD_US, is_held)
 
     def actions(self) -> Iterator[tuple[int, NewActions]]:
         """Yield the number of each saved segment with the actions that arrived with it, oldest first."""
-        for number in self._numbers():
-            acted = self._saved(_ACTIONS, number, _ACTION)
-            self._record(_ACTIONS, number, acted["time_us"])
+        for number in self._segment_numbers():
+            acted = self._read_array(_ACTIONS, number, _ACTION)
+            self._track_newest_time(_ACTIONS, number, acted["time_us"])
             keys = np.stack([acted["low"], acted["high"]], axis=1)
             yield number, NewActions(keys, acted["label"], acted["value"], acted["time_us"])
 
-    def _numbers(self) -> list[int]:
-        with self._database.reading() as transaction:
+    def _segment_numbers(self) -> list[int]:
+        with self._database.read_transaction() as transaction:
             keys = [
                 key
                 for kind in (_KEYS, _ACTIONS)
-                for key in keys_between(transaction, _key(kind, 0, 0), _key(kind, _LAST, _LAST))
+                for key in keys_between(
+                    transaction, _make_key(kind, 0, 0), _make_key(kind, _LAST, _LAST)
+                )
             ]
-        return sorted({*map(_number, keys)})
+        return sorted({*map(_segment_from_key, keys)})
 
-    def _saved(self, kind: bytes, segment: int, dtype: np.dtype[Any]) -> np.ndarray:
-        with self._database.reading() as transaction:
-            return np.frombuffer(b"".join(_pieces(transaction, kind, segment)), dtype)
+    def _read_array(self, kind: bytes, segment: int, dtype: np.dtype[Any]) -> np.ndarray:
+        with self._database.read_transaction() as transaction:
+            return np.frombuffer(b"".join(_read_pieces(transaction, kind, segment)), dtype)
 
     def commit(
         self,
         state: JoinState,
-        changes: Changes,
+        changes: PendingChanges,
         examples: pa.RecordBatch | None,
         *,
         newest: int,
@@ -308,7 +312,7 @@ class JoinStore:
         """
         self._part += 1
         is_tidying = self._part % _TIDY_EVERY == 1 or state.watermark_us == AFTER_ALL
-        if (forgotten_us := self.forgotten_us()) is None:
+        if (forgotten_us := self.deleted_until_us()) is None:
             # An earlier release may have deleted anything that has expired.
             forgotten_us = BEFORE_ALL if self.state() is None else oldest_us - 1
 
@@ -317,36 +321,38 @@ class JoinStore:
                 keys = np.empty(len(shown.keys), _KEY)
                 keys["low"], keys["high"] = shown.keys.T
                 keys["shown_us"] = shown.shown_us + shown.is_held * _HELD_US
-                self._add(transaction, _KEYS, shown.segment, keys.tobytes())
-                self._record(_KEYS, shown.segment, shown.shown_us)
+                self._append_piece(transaction, _KEYS, shown.segment, keys.tobytes())
+                self._track_newest_time(_KEYS, shown.segment, shown.shown_us)
             for acted in changes.acted:
                 actions = np.empty(len(acted.keys), _ACTION)
                 actions["low"], actions["high"] = acted.keys.T
                 actions["time_us"], actions["value"] = acted.times_us, acted.values
                 actions["label"] = acted.labels
-                self._add(transaction, _ACTIONS, newest, actions.tobytes())
-                self._record(_ACTIONS, newest, acted.times_us)
+                self._append_piece(transaction, _ACTIONS, newest, actions.tobytes())
+                self._track_newest_time(_ACTIONS, newest, acted.times_us)
             self._save_payload(transaction, changes, dict(full))
             for number in changes.gone:
-                _delete(transaction, _PAYLOAD, number)
+                _delete_pieces(transaction, _PAYLOAD, number)
             if is_tidying:
-                expired = self._older(oldest_us, newest)
+                expired = self._expired_segments(oldest_us, newest)
                 for kind, number in expired:
-                    _delete(transaction, kind, number)
+                    _delete_pieces(transaction, kind, number)
                 latest_us = max([forgotten_us, *(self._newest_us[place] for place in expired)])
                 transaction.put(_FORGOTTEN, msgpack.packb(latest_us))
             if examples is not None:
-                transaction.put(_EXAMPLES, _encoded(examples))
+                transaction.put(_EXAMPLES, _serialize_rows(examples))
             else:
                 transaction.delete(_EXAMPLES)
             transaction.put(_STATE, state.encode())
 
         self._database.write(save)
         if is_tidying:
-            for place in self._older(oldest_us, newest):
+            for place in self._expired_segments(oldest_us, newest):
                 del self._newest_us[place]
 
-    def _save_payload(self, transaction: Any, changes: Changes, full: dict[int, Any]) -> None:
+    def _save_payload(
+        self, transaction: Any, changes: PendingChanges, full: dict[int, Any]
+    ) -> None:
         by_segment: dict[int, list[pa.RecordBatch]] = {}
         for shown, rows in changes.shown:
             by_segment.setdefault(shown.segment, []).append(rows)
@@ -356,27 +362,27 @@ class JoinStore:
             if len(_piece_keys(transaction, _KEYS, number)) > _MOST_PIECES
         }
         for number in merged:
-            _delete(transaction, _PAYLOAD, number)
+            _delete_pieces(transaction, _PAYLOAD, number)
             _put_payload(transaction, number, 0, full[number])
             for kind in (_KEYS, _ACTIONS):
-                parts = _pieces(transaction, kind, number)
+                parts = _read_pieces(transaction, kind, number)
                 if len(parts) > 1:
-                    _delete(transaction, kind, number)
-                    transaction.put(_key(kind, number, 0), b"".join(parts))
+                    _delete_pieces(transaction, kind, number)
+                    transaction.put(_make_key(kind, number, 0), b"".join(parts))
         for number in by_segment.keys() - merged - set(changes.gone):
-            _put_payload(transaction, number, self._part, concatenated(by_segment[number]))
+            _put_payload(transaction, number, self._part, concat_batches(by_segment[number]))
 
-    def _add(self, transaction: Any, kind: bytes, segment: int, data: bytes) -> None:
-        key = _key(kind, segment, self._part)
+    def _append_piece(self, transaction: Any, kind: bytes, segment: int, data: bytes) -> None:
+        key = _make_key(kind, segment, self._part)
         transaction.put(key, (transaction.get(key) or b"") + data)
 
-    def _record(self, kind: bytes, segment: int, times_us: I64) -> None:
+    def _track_newest_time(self, kind: bytes, segment: int, times_us: I64) -> None:
         newest_us = int(times_us.max(initial=BEFORE_ALL))
         self._newest_us[kind, segment] = max(
             newest_us, self._newest_us.get((kind, segment), newest_us)
         )
 
-    def _older(self, oldest_us: int, newest: int) -> list[tuple[bytes, int]]:
+    def _expired_segments(self, oldest_us: int, newest: int) -> list[tuple[bytes, int]]:
         return [
             place
             for place, newest_us in self._newest_us.items()
@@ -384,7 +390,7 @@ class JoinStore:
         ]
 
 
-def saved_state(folder: Path) -> JoinState | None:
+def read_saved_state(folder: Path) -> JoinState | None:
     """Read the state of a joiner that is not running; None if it has none. Raises JoinStoreError."""
     if not (folder / _DATA).exists():
         return None
@@ -392,36 +398,36 @@ def saved_state(folder: Path) -> JoinState | None:
         return store.state()
 
 
-def _key(kind: bytes, segment: int, part: int) -> bytes:
+def _make_key(kind: bytes, segment: int, part: int) -> bytes:
     return kind + _PLACE.pack(segment, part)
 
 
-def _number(key: bytes) -> int:
+def _segment_from_key(key: bytes) -> int:
     return int(_PLACE.unpack_from(key, 1)[0])
 
 
 def _put_payload(transaction: Any, segment: int, part: int, rows: pa.RecordBatch) -> None:
     begin = 0
-    for own in in_parts(rows, _SLICE_BYTES):
-        key = _key(_PAYLOAD, segment, part) + _PLACE.pack(begin, len(own))
-        transaction.put(key, _compressed(own))
+    for own in split_batch(rows, _SLICE_BYTES):
+        key = _make_key(_PAYLOAD, segment, part) + _PLACE.pack(begin, len(own))
+        transaction.put(key, _compress_rows(own))
         begin += len(own)
 
 
 def _piece_keys(transaction: Any, kind: bytes, segment: int) -> list[bytes]:
-    return keys_between(transaction, _key(kind, segment, 0), _key(kind, segment, _LAST))
+    return keys_between(transaction, _make_key(kind, segment, 0), _make_key(kind, segment, _LAST))
 
 
-def _pieces(transaction: Any, kind: bytes, segment: int) -> list[bytes]:
+def _read_pieces(transaction: Any, kind: bytes, segment: int) -> list[bytes]:
     return [transaction.get(key) for key in _piece_keys(transaction, kind, segment)]
 
 
-def _delete(transaction: Any, kind: bytes, segment: int) -> None:
+def _delete_pieces(transaction: Any, kind: bytes, segment: int) -> None:
     for key in _piece_keys(transaction, kind, segment):
         transaction.delete(key)
 
 
-def _encoded(rows: pa.RecordBatch) -> memoryview:
+def _serialize_rows(rows: pa.RecordBatch) -> memoryview:
     """Serialize rows that are kept too briefly to be worth compressing."""
     counter = pa.MockOutputStream()
     with pa.ipc.new_stream(counter, rows.schema) as writer:
@@ -433,13 +439,13 @@ def _encoded(rows: pa.RecordBatch) -> memoryview:
     return memoryview(buffer)
 
 
-def _compressed(rows: pa.RecordBatch) -> memoryview:
+def _compress_rows(rows: pa.RecordBatch) -> memoryview:
     sink = pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, rows.schema, options=_COMPRESSED) as writer:
         writer.write_batch(rows)
     return memoryview(sink.getvalue())
 
 
-def _decoded(data: bytes) -> pa.RecordBatch:
+def _decode_rows(data: bytes) -> pa.RecordBatch:
     with pa.ipc.open_stream(pa.py_buffer(data), options=_ONE_THREAD) as reader:
         return reader.read_next_batch()

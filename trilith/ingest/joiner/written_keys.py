@@ -38,7 +38,7 @@ class WrittenKeys:
 
     def add(self, keys: U64, shown_us: I64) -> None:
         """Add the keys, uint64[n], of impressions shown at `shown_us`, int64[n]."""
-        for part, rows in self._by_bucket(shown_us):
+        for part, rows in self._group_by_bucket(shown_us):
             if part not in self._buckets:
                 self._buckets[part] = _Bucket(self._spill)
             self._buckets[part].add(keys[rows])
@@ -46,24 +46,24 @@ class WrittenKeys:
     def contains(self, keys: U64, shown_us: I64) -> Bool:
         """Return a mask of the keys that were added with these times."""
         found = np.zeros(len(keys), np.bool_)
-        for part, rows in self._by_bucket(shown_us):
+        for part, rows in self._group_by_bucket(shown_us):
             if part in self._buckets:
                 found[rows] = self._buckets[part].contains(keys[rows])
         return found
 
-    def contains_ever(self, keys: U64) -> Bool:
+    def ever_contains(self, keys: U64) -> Bool:
         """Return a mask of the keys that were added with any time."""
         found = np.zeros(len(keys), np.bool_)
         for bucket in self._buckets.values():
             found |= bucket.contains(keys)
         return found
 
-    def forget(self, shown_before_us: int) -> None:
+    def drop_before(self, shown_before_us: int) -> None:
         """Drop the buckets whose impressions were all shown before the given time."""
         for part in [p for p in self._buckets if (p + 1) * self._part_us <= shown_before_us]:
             del self._buckets[part]
 
-    def _by_bucket(self, shown_us: I64) -> Iterator[tuple[int, slice | Bool]]:
+    def _group_by_bucket(self, shown_us: I64) -> Iterator[tuple[int, slice | Bool]]:
         parts = shown_us // self._part_us
         if len(parts) and (parts == parts[0]).all():
             yield int(parts[0]), slice(None)
@@ -90,7 +90,7 @@ class _Bucket:
             size += len(merged[-1])
         run = np.concatenate(merged)
         run.sort()
-        if size < SPILLED_KEYS or not self._save(run):
+        if size < SPILLED_KEYS or not self._append_run(run):
             self._runs.append(run)
 
     def contains(self, keys: U64) -> Bool:
@@ -104,7 +104,7 @@ class _Bucket:
             found |= run[np.minimum(np.searchsorted(run, keys), len(run) - 1)] == keys
         return found
 
-    def _save(self, run: U64) -> bool:
+    def _append_run(self, run: U64) -> bool:
         """Append a run to the file, and return whether that succeeded."""
         if self._spill is None:
             return False

@@ -36,7 +36,7 @@ class KafkaTopic:
     topic: str
     settings: Mapping[str, str] = field(default_factory=dict, repr=False)
 
-    def client_settings(self, errors: ClientErrors | None = None, **own: Any) -> dict[str, Any]:
+    def client_settings(self, errors: ErrorLogger | None = None, **own: Any) -> dict[str, Any]:
         """Return the settings for a confluent_kafka client. `errors` receives its background errors.
 
         own: Default settings, with underscores in place of dots. The user's settings override them.
@@ -44,13 +44,13 @@ class KafkaTopic:
         return {
             "bootstrap.servers": self.servers,
             "client.id": "trilith",
-            "error_cb": errors or ClientErrors(),
+            "error_cb": errors or ErrorLogger(),
             "log_level": 2,
             **{name.replace("_", "."): value for name, value in own.items()},
             **self.settings,
         }
 
-    def consumer_settings(self, errors: ClientErrors | None = None) -> dict[str, Any]:
+    def consumer_settings(self, errors: ErrorLogger | None = None) -> dict[str, Any]:
         """Return the settings for a consumer with manual assignment that commits no offsets."""
         return {
             "fetch.wait.max.ms": _FETCH_WAIT_MS,
@@ -65,7 +65,7 @@ class KafkaTopic:
         }
 
 
-def library() -> Any:
+def import_kafka() -> Any:
     """Import and return confluent_kafka. Raises SourceSpecError if it is not installed."""
     try:
         import confluent_kafka
@@ -76,9 +76,9 @@ def library() -> Any:
     return confluent_kafka
 
 
-def client(kind: Literal["Consumer", "Producer"], settings: Mapping[str, Any]) -> Any:
+def make_client(kind: Literal["Consumer", "Producer"], settings: Mapping[str, Any]) -> Any:
     """Create a confluent_kafka client. Raises SourceSpecError for invalid settings."""
-    kafka = library()
+    kafka = import_kafka()
     try:
         return getattr(kafka, kind)(settings)
     except kafka.KafkaException as error:
@@ -100,7 +100,7 @@ def produce(producer: Any, topic: str, value: bytes, **message: Any) -> None:
 
 def is_transient(error: KafkaError) -> bool:
     """Return whether an error is transient, such as an unreachable broker or a leader election."""
-    codes = library().KafkaError
+    codes = import_kafka().KafkaError
     return not error.fatal() and (
         error.retriable()
         or error.code()
@@ -117,7 +117,7 @@ def is_transient(error: KafkaError) -> bool:
     )
 
 
-class ClientErrors:
+class ErrorLogger:
     """A callback for a Kafka client's background errors, which logs each kind once a minute.
 
     newest, down_s: The last error other than "all brokers down", and when that error was last reported.
@@ -131,7 +131,7 @@ class ClientErrors:
 
     def __call__(self, error: KafkaError) -> None:
         code, now_s = error.code(), self._clock.monotonic_s()
-        is_down = code == library().KafkaError._ALL_BROKERS_DOWN  # noqa: SLF001
+        is_down = code == import_kafka().KafkaError._ALL_BROKERS_DOWN  # noqa: SLF001
         if is_down:
             self.down_s = now_s
         else:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from trilith.base.clock import SystemClock
 from trilith.base.stopwatch import Stopwatch
 from trilith.ingest.errors import SourceError
-from trilith.ingest.kafka.connection import ClientErrors, client, library
+from trilith.ingest.kafka.connection import ErrorLogger, import_kafka, make_client
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,7 +34,7 @@ _CUT_OFF = re.compile(r"log truncation .* broker end offset is ([0-9]+)", re.DOT
 
 
 @dataclass(slots=True, eq=False)
-class PartitionRead:
+class PartitionReadState:
     """The read state of one open Kafka partition.
 
     next: The offset after the last queued message. heard_s: The listening time at the last response.
@@ -69,29 +69,31 @@ class TopicConsumer:
     def __init__(self, topic: KafkaTopic, clock: Clock | None = None) -> None:
         self._topic = topic
         # Pauses of this process must not count as broker silence.
-        self._attention = Stopwatch(SystemClock() if clock is None else clock, _FETCH_S * 2)
-        self._kafka = library()
-        self._errors = ClientErrors()
-        self._consumer = client("Consumer", topic.consumer_settings(self._errors))
+        self._stopwatch = Stopwatch(SystemClock() if clock is None else clock, _FETCH_S * 2)
+        self._kafka = import_kafka()
+        self._errors = ErrorLogger()
+        self._consumer = make_client("Consumer", topic.consumer_settings(self._errors))
         self._lock = threading.Lock()
-        self._readings: dict[int, PartitionRead] = {}
-        self._fatal: str | None = None
+        self._partition_reads: dict[int, PartitionReadState] = {}
+        self._fatal_error: str | None = None
 
-    def open(self, partition: int, offset: int) -> PartitionRead:
+    def open(self, partition: int, offset: int) -> PartitionReadState:
         """Start reading a partition at an offset, replacing any earlier reader of it."""
         with self._lock:
-            self._drop(partition)
-            own = self._readings[partition] = PartitionRead(offset, self._attention.look())
-            self._consumer.incremental_assign([self._at(partition, offset)])
+            self._drop_partition(partition)
+            own = self._partition_reads[partition] = PartitionReadState(
+                offset, self._stopwatch.elapsed_s()
+            )
+            self._consumer.incremental_assign([self._topic_partition(partition, offset)])
             return own
 
-    def close(self, partition: int, opened: PartitionRead | None = None) -> None:
+    def close(self, partition: int, opened: PartitionReadState | None = None) -> None:
         """Stop reading a partition, unless it was reopened after the open() call that returned `opened`."""
         with self._lock:
-            if opened is None or self._readings.get(partition) is opened:
-                self._drop(partition)
+            if opened is None or self._partition_reads.get(partition) is opened:
+                self._drop_partition(partition)
 
-    def take(self, partition: int, opened: PartitionRead | None = None) -> list[Message]:
+    def take(self, partition: int, opened: PartitionReadState | None = None) -> list[Message]:
         """Return a partition's next messages, or an empty list if none are available now.
 
         opened: The result of open(). If the partition was reopened since, the list is empty.
@@ -100,35 +102,37 @@ class TopicConsumer:
         with self._lock:
             if opened is not None and opened.is_replaced:
                 return []
-            own = self._readings[partition]
+            own = self._partition_reads[partition]
             own.thread = threading.get_ident()
             while not (own.messages or own.is_at_end or own.is_gone):
                 self._fetch(_FETCH_S)
-                if self._attention.look() > own.heard_s + _TIMEOUT_S:
+                if self._stopwatch.elapsed_s() > own.heard_s + _TIMEOUT_S:
                     break
             messages, own.messages, own.n_bytes = own.messages, [], 0
             if messages:
-                own.heard_s = self._attention.look()
+                own.heard_s = self._stopwatch.elapsed_s()
                 if own.is_paused:
                     own.is_paused = False
                     # The leader epoch lets the broker detect whether the log was truncated below this offset.
                     epoch = messages[-1].leader_epoch()
-                    self._consumer.incremental_assign([self._at(partition, own.next, epoch)])
+                    self._consumer.incremental_assign(
+                        [self._topic_partition(partition, own.next, epoch)]
+                    )
             else:
                 # Fetch now, so that the next call sees new messages.
                 self._fetch(0.0)
-            if self._fatal is not None and not messages:
-                raise SourceError(f"{self._topic.topic}/{partition}", own.next, self._fatal)
+            if self._fatal_error is not None and not messages:
+                raise SourceError(f"{self._topic.topic}/{partition}", own.next, self._fatal_error)
             return messages
 
-    def is_gone(self, partition: int) -> bool:
+    def is_offset_out_of_range(self, partition: int) -> bool:
         """Return whether the broker reported that the next offset does not exist."""
-        own = self._readings[partition]
+        own = self._partition_reads[partition]
         return own.is_gone and not own.messages
 
     def is_at_end(self, partition: int) -> bool:
         """Return whether all available messages have been taken."""
-        own = self._readings[partition]
+        own = self._partition_reads[partition]
         return own.is_at_end and not own.messages
 
     def is_still_at_end(self, partition: int, timeout_s: float) -> bool:
@@ -136,35 +140,39 @@ class TopicConsumer:
 
         The client reports the end only once, so an idle partition looks the same as an unreachable broker.
         """
-        own = self._readings[partition]
+        own = self._partition_reads[partition]
         try:
-            end = self.bounds(partition, timeout_s)[1]
+            end = self.offset_range(partition, timeout_s)[1]
         except self._kafka.KafkaException:
             return False
         return own.is_at_end and not own.messages and end <= own.end
 
     def fault(self, partition: int) -> str | None:
         """Return the partition's unresolved broker error, or else the client's latest error."""
-        own = self._readings.get(partition)
+        own = self._partition_reads.get(partition)
         return (own and own.fault) or self._errors.newest
 
     def is_down(self, responded_s: float) -> bool:
         """Return whether all brokers seem down. `responded_s` is when another client last got a response."""
         down_s = self._errors.down_s
-        heard_s = max((own.heard_s for own in list(self._readings.values())), default=responded_s)
+        heard_s = max(
+            (own.heard_s for own in list(self._partition_reads.values())), default=responded_s
+        )
         return down_s is not None and down_s > max(heard_s, responded_s)
 
     def wait(self, timeout_s: float) -> None:
         """Wait up to timeout_s for a message. Unread messages of other threads' partitions do not end the wait."""
         with self._lock:
-            readings, thread = self._readings.values(), threading.get_ident()
+            readings, thread = self._partition_reads.values(), threading.get_ident()
             mine = [own for own in readings if own.thread == thread]
             if not any(own.messages for own in mine or readings):
                 self._fetch(min(timeout_s, _FETCH_S))  # other threads need the lock
 
-    def bounds(self, partition: int, timeout_s: float) -> tuple[int, int]:
+    def offset_range(self, partition: int, timeout_s: float) -> tuple[int, int]:
         """Return a partition's oldest offset and its end offset. Raises KafkaException."""
-        low, high = self._consumer.get_watermark_offsets(self._at(partition), timeout=timeout_s)
+        low, high = self._consumer.get_watermark_offsets(
+            self._topic_partition(partition), timeout=timeout_s
+        )
         return int(low), int(high)
 
     def partitions(self, timeout_s: float) -> list[int]:
@@ -191,34 +199,36 @@ class TopicConsumer:
         """The client's latest connection error, if any."""
         return self._errors.newest
 
-    def _at(self, partition: int, offset: int = 0, epoch: int | None = -1) -> object:
+    def _topic_partition(self, partition: int, offset: int = 0, epoch: int | None = -1) -> object:
         return self._kafka.TopicPartition(self._topic.topic, partition, offset, leader_epoch=epoch)
 
-    def _drop(self, partition: int) -> None:
-        own = self._readings.pop(partition, None)
+    def _drop_partition(self, partition: int) -> None:
+        own = self._partition_reads.pop(partition, None)
         if own is not None:
             own.is_replaced = True
             if not own.is_paused:
-                self._consumer.incremental_unassign([self._at(partition)])
+                self._consumer.incremental_unassign([self._topic_partition(partition)])
 
     def _fetch(self, timeout_s: float) -> None:
         try:
             if timeout_s > 0:
                 first = self._consumer.poll(timeout_s)
                 if first is not None:
-                    self._sort([first])
-            self._sort(self._consumer.consume(_AT_ONCE, 0.0))
+                    self._dispatch_messages([first])
+            self._dispatch_messages(self._consumer.consume(_AT_ONCE, 0.0))
         except self._kafka.KafkaException as error:
             # The client raises only fatal errors.
-            self._fatal = f"the Kafka client failed fatally: {error.args[0].str()}; restart the job"
+            self._fatal_error = (
+                f"the Kafka client failed fatally: {error.args[0].str()}; restart the job"
+            )
 
-    def _sort(self, messages: Sequence[Message]) -> None:
-        readings = self._readings
+    def _dispatch_messages(self, messages: Sequence[Message]) -> None:
+        readings = self._partition_reads
         for message in messages:
             own = readings.get(message.partition())  # type: ignore[arg-type]
             error, offset = message.error(), message.offset() or 0
             if error is not None:
-                self._record(error, own, offset)
+                self._handle_error(error, own, offset)
             elif own is not None and offset >= own.next:
                 own.next = offset + 1
                 own.messages.append(message)
@@ -229,15 +239,17 @@ class TopicConsumer:
                 own.fault = None
                 if len(own.messages) > _MOST_WAITING or own.n_bytes > _MOST_WAITING_BYTES:
                     own.is_paused, own.is_at_end = True, False
-                    self._consumer.incremental_unassign([self._at(partition)])
+                    self._consumer.incremental_unassign([self._topic_partition(partition)])
 
-    def _record(self, error: KafkaError, own: PartitionRead | None, offset: int = 0) -> None:
+    def _handle_error(
+        self, error: KafkaError, own: PartitionReadState | None, offset: int = 0
+    ) -> None:
         codes, code = self._kafka.KafkaError, error.code()
         if own is None:
             return  # the partition has been closed
         if code == codes._PARTITION_EOF:  # noqa: SLF001
             own.is_at_end, own.end = True, offset
-            own.fault, own.heard_s = None, self._attention.look()
+            own.fault, own.heard_s = None, self._stopwatch.elapsed_s()
         elif code in (codes._AUTO_OFFSET_RESET, codes.OFFSET_OUT_OF_RANGE):  # noqa: SLF001
             own.is_gone = True
             found = _CUT_OFF.search(error.str())

@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from trilith.base.errors import DataError
 from trilith.ingest.errors import WorkerError
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.canonical import as_string
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -51,7 +51,7 @@ class ValueBudget:
 
     taken: int = 0
 
-    def take(self, values: int) -> None:
+    def spend(self, values: int) -> None:
         """Count decoded values. Raises UndecodableError above MOST_VALUES."""
         self.taken += values
         if self.taken > MOST_VALUES:
@@ -59,20 +59,20 @@ class ValueBudget:
 
 
 @dataclass(slots=True, eq=False)
-class Shape:
+class SchemaShape:
     """The member names that a schema declares for a value. If `is_open`, any name may occur, as in a map."""
 
-    members: dict[str, Shape] = field(default_factory=dict)
+    members: dict[str, SchemaShape] = field(default_factory=dict)
     is_open: bool = False
-    others: Sequence[Shape] = ()
+    others: Sequence[SchemaShape] = ()
 
-    def has(self, name: str) -> bool:
+    def has_column(self, name: str) -> bool:
         """Return whether the schema allows a nested column such as "user.id", in any of its variants."""
         first, dot, rest = name.partition(".")
         inner = self.members.get(first)
-        if self.is_open or (inner is not None and (not dot or inner.has(rest))):
+        if self.is_open or (inner is not None and (not dot or inner.has_column(rest))):
             return True
-        return any(other.has(name) for other in self.others)
+        return any(other.has_column(name) for other in self.others)
 
 
 class Decoder(Protocol):
@@ -82,12 +82,12 @@ class Decoder(Protocol):
         """Decode the record at byte `at`. Unrequested members may be omitted. Raises UndecodableError."""
         ...
 
-    def declares(self, column: str) -> bool:
+    def has_column(self, column: str) -> bool:
         """Return whether the schema's records can have this column."""
         ...
 
 
-def instant(since_epoch_us: int) -> datetime | str:
+def to_datetime(since_epoch_us: int) -> datetime | str:
     """Convert microseconds since the Unix epoch to a UTC datetime, or to a string if they are out of range."""
     try:
         return _EPOCH + timedelta(0, 0, since_epoch_us)
@@ -95,22 +95,22 @@ def instant(since_epoch_us: int) -> datetime | str:
         return f"{since_epoch_us} microseconds after 1970"
 
 
-def microseconds(at: datetime) -> int:
+def datetime_to_us(at: datetime) -> int:
     """Convert a datetime to microseconds since the Unix epoch."""
     return (at - _EPOCH) // timedelta(microseconds=1)
 
 
-def clock_time(since_epoch_us: int) -> str | None:
+def format_naive_timestamp(since_epoch_us: int) -> str | None:
     """Format a timestamp without a time zone."""
-    return text_of(instant(since_epoch_us))
+    return as_string(to_datetime(since_epoch_us))
 
 
-def day(since_epoch_days: int) -> str | None:
+def format_epoch_days(since_epoch_days: int) -> str | None:
     """Format days since the Unix epoch as a date."""
-    return clock_time(since_epoch_days * _DAY_US)
+    return format_naive_timestamp(since_epoch_days * _DAY_US)
 
 
-def calendar_day(year: int, month: int, day_of_month: int) -> str:
+def format_date(year: int, month: int, day_of_month: int) -> str:
     """Format a date as YYYY-MM-DD, even if the year, month or day is 0 (unspecified)."""
     try:
         return date(year, month, day_of_month).isoformat()
@@ -118,14 +118,14 @@ def calendar_day(year: int, month: int, day_of_month: int) -> str:
         return f"{year:04}-{month:02}-{day_of_month:02}"
 
 
-def time_of_day(since_midnight_us: int) -> str:
+def format_time_of_day(since_midnight_us: int) -> str:
     """Format microseconds since midnight as a time of day, such as 10:11:12.5."""
     seconds, fraction = divmod(since_midnight_us, 1_000_000)
     whole = f"{seconds // 3_600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
     return f"{whole}.{fraction:06}".rstrip("0") if fraction else whole
 
 
-def decimal_number(unscaled: bytes, scale: int) -> int | float:
+def decode_decimal(unscaled: bytes, scale: int) -> int | float:
     """Decode a signed big-endian decimal as a JSON parser would read it. Raises UndecodableError."""
     if len(unscaled) > _MOST_DECIMAL_BYTES or abs(scale) > _MOST_SCALE:
         raise UndecodableError("a number of too many digits")
@@ -134,19 +134,19 @@ def decimal_number(unscaled: bytes, scale: int) -> int | float:
     return float(Decimal(f"{digits}e{-scale}")) if rest else int(whole)
 
 
-def short_float(value: float) -> float:
+def shorten_float32(value: float) -> float:
     """Round a 32-bit float to its shortest decimal form, such as 0.1 instead of 0.10000000149."""
     return float(str(np.float32(value)))
 
 
-def short_floats(values: Sequence[float]) -> list[Any]:
-    """Apply short_float() to each value."""
+def shorten_float32_list(values: Sequence[float]) -> list[Any]:
+    """Apply shorten_float32() to each value."""
     if len(values) < _MANY:
-        return list(map(short_float, values))
+        return list(map(shorten_float32, values))
     return pa.array(list(values), pa.float32()).cast(pa.string()).cast(pa.float64()).to_pylist()
 
 
-def text_or_bytes(value: bytes) -> str | bytes:
+def decode_if_utf8(value: bytes) -> str | bytes:
     """Decode bytes as UTF-8, or return them unchanged if that fails."""
     try:
         return value.decode()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Any
 
-from trilith.ingest.kafka.connection import library
+from trilith.ingest.kafka.connection import import_kafka
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
@@ -26,8 +26,8 @@ class TopicIdentity:
         self._clock = clock
         self._lock = threading.Lock()
         self._admin: Any = None
-        self._requested: Any = None
-        self._again_s = clock.monotonic_s()
+        self._pending_request: Any = None
+        self._next_check_s = clock.monotonic_s()
         self._id: str | None = None
         self.is_another = False
         self.responded_s = clock.monotonic_s()
@@ -37,23 +37,23 @@ class TopicIdentity:
         """Whether the Kafka broker has reported the topic's unique ID yet."""
         return self._id is not None
 
-    def look(self) -> None:
+    def check_topic_id(self) -> None:
         """Check the broker's last reply for a changed topic ID, and request the ID again if it is time."""
         with self._lock:
-            if self._requested is not None and self._requested.done():
+            if self._pending_request is not None and self._pending_request.done():
                 # Ignore errors here, because the consumer reports problems with the topic.
-                if self._requested.exception() is None:
+                if self._pending_request.exception() is None:
                     self.responded_s = self._clock.monotonic_s()
-                    if found := self._requested.result().topic_id:
+                    if found := self._pending_request.result().topic_id:
                         self._id = self._id or str(found)
                         self.is_another |= str(found) != self._id
-                self._requested = None
+                self._pending_request = None
             now_s = self._clock.monotonic_s()
-            if self._requested is None and now_s >= self._again_s:
-                self._again_s = now_s + _EVERY_S
-                self._requested = self._question()
+            if self._pending_request is None and now_s >= self._next_check_s:
+                self._next_check_s = now_s + _EVERY_S
+                self._pending_request = self._request_topic_description()
 
-    def _question(self) -> Any:
+    def _request_topic_description(self) -> Any:
         from confluent_kafka.admin import AdminClient
 
         if self._admin is None:
@@ -61,5 +61,5 @@ class TopicIdentity:
             settings: Any = {**self._topic.client_settings(), "error_cb": lambda _: None}
             self._admin = AdminClient(settings)
         name = self._topic.topic
-        topics = library().TopicCollection([name])
+        topics = import_kafka().TopicCollection([name])
         return self._admin.describe_topics(topics, request_timeout=_CALL_TIMEOUT_S)[name]

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.columns.arrow import dictionary, empty_text
-from trilith.model.columns.values import texts
+from trilith.model.columns.arrow import dictionary_encode, empty_text_mask
+from trilith.model.columns.values import as_strings
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,8 +35,8 @@ def key_hashes(records: pa.RecordBatch, column: str, partitioner: Partitioner) -
     """
     if column not in records.schema.names:
         return np.full(records.num_rows, NO_KEY, np.int64)
-    values, _ = texts(records[column])
-    distinct, numbers = dictionary(values)
+    values, _ = as_strings(records[column])
+    distinct, numbers = dictionary_encode(values)
     keys: list[Any] = distinct.cast(pa.binary()).to_pylist()
     hashes = np.full(len(keys) + 1, NO_KEY, np.int64)
     if partitioner == "crc32":
@@ -47,7 +47,7 @@ def key_hashes(records: pa.RecordBatch, column: str, partitioner: Partitioner) -
             by_length.setdefault(len(key), []).append(number)
         for alike in by_length.values():
             hashes[alike] = _murmur2([keys[number] for number in alike]) & 0x7FFFFFFF
-    return np.where(empty_text(values), NO_KEY, hashes[numbers])
+    return np.where(empty_text_mask(values), NO_KEY, hashes[numbers])
 
 
 def _murmur2(keys: Sequence[bytes]) -> U32:

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import concatenated
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.sources.json_records import ObjectParser
-from trilith.ingest.sources.stored_columns import Selection
+from trilith.ingest.sources.stored_columns import ColumnSelector
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord, lost_chunks
 from trilith.ps.stream import Span
 
@@ -43,7 +43,7 @@ _BINARY = (
 )
 
 
-class Payload(Protocol):
+class PayloadDecoder(Protocol):
     """A decoder of Kafka messages into records. Each message reserves `stride` record numbers."""
 
     stride: int
@@ -59,18 +59,18 @@ class Payload(Protocol):
         ...
 
 
-def payload_of(kind: PayloadFormat, columns: Sequence[str] | None) -> Payload:
+def make_payload_decoder(kind: PayloadFormat, columns: Sequence[str] | None) -> PayloadDecoder:
     """Return the message decoder for a payload format. `columns=None` selects all fields but no metadata."""
-    own, meta = parted(columns)
+    own, meta = split_metadata(columns)
     if kind == "arrow":
         return _ArrowPayload(own, meta)
     return _ObjectPayload(kind, own, meta)
 
 
-def parted(columns: Sequence[str] | None) -> tuple[Sequence[str] | None, Sequence[str]]:
+def split_metadata(columns: Sequence[str] | None) -> tuple[Sequence[str] | None, Sequence[str]]:
     """Split column names into payload columns and message metadata columns."""
-    own = None if columns is None else [name for name in columns if not is_of_message(name)]
-    return own, () if columns is None else tuple(filter(is_of_message, columns))
+    own = None if columns is None else [name for name in columns if not is_metadata_column(name)]
+    return own, () if columns is None else tuple(filter(is_metadata_column, columns))
 
 
 class _ObjectPayload:
@@ -104,28 +104,30 @@ class _ObjectPayload:
                 ]
                 values = list(map(_VALUE, part))
             offsets = np.fromiter(map(_OFFSET, part), np.int64, len(part)) - first
-            chunk = self._parsed(Span(partition, start, end), offsets, values)
+            chunk = self._parse_values(Span(partition, start, end), offsets, values)
             if self._meta:
                 kept = part
                 if len(chunk.offsets) < len(part):
                     good = np.isin(offsets, chunk.offsets)
                     kept = [message for message, is_good in zip(part, good, strict=True) if is_good]
-                chunk = replace(chunk, columns=with_meta(chunk.columns, self._meta, kept))
+                chunk = replace(chunk, columns=with_metadata(chunk.columns, self._meta, kept))
             yield replace(chunk, skipped=chunk.skipped + end - start - len(part))
             begin = end
 
-    def _parsed(self, span: Span, offsets: I64, values: Sequence[bytes]) -> EventChunk:
+    def _parse_values(self, span: Span, offsets: I64, values: Sequence[bytes]) -> EventChunk:
         if not self._is_json:
             return self._parser.parse(span, offsets, values)
-        if values and _has_head(values[0]):
-            values = list(map(_without_head, values))
+        if values and _has_prefix(values[0]):
+            values = list(map(_strip_registry_prefix, values))
         chunk = self._parser.parse(span, offsets, values)
         if not chunk.rejected:
             return chunk
-        bare = list(map(_without_head, values))
+        bare = list(map(_strip_registry_prefix, values))
         if bare != values:
             chunk = self._parser.parse(span, offsets, bare)
-        binary = {at for at, value in zip(offsets.tolist(), bare, strict=True) if _has_head(value)}
+        binary = {
+            at for at, value in zip(offsets.tolist(), bare, strict=True) if _has_prefix(value)
+        }
         rejected = [
             replace(record, reason=_BINARY) if record.offset in binary else record
             for record in chunk.rejected
@@ -140,7 +142,7 @@ class _ArrowPayload:
 
     def __init__(self, columns: Sequence[str] | None, meta: Sequence[str]) -> None:
         self.columns = (*(columns or ()), *meta)
-        self._select = None if columns is None else Selection(columns)
+        self._select = None if columns is None else ColumnSelector(columns)
         self._meta = meta
 
     def chunks(
@@ -151,9 +153,9 @@ class _ArrowPayload:
         rejected: list[RejectedRecord] = []
         start = begin
 
-        def chunk() -> EventChunk:
+        def build_chunk() -> EventChunk:
             rows = np.concatenate([*offsets, np.empty(0, np.int64)]).astype(np.int64)
-            columns = concatenated(held) if held else _nothing(self.columns)
+            columns = concat_batches(held) if held else _empty_batch(self.columns)
             skipped = begin - start - len(rows) - len(rejected)
             return EventChunk(Span(partition, start, begin), rows, columns, rejected, skipped)
 
@@ -161,12 +163,12 @@ class _ArrowPayload:
             at = (_OFFSET(message) - first) * self.stride
             if at > begin:
                 if start < begin:
-                    yield chunk()
+                    yield build_chunk()
                 yield from lost_chunks(partition, begin, at, self.columns)
                 held, offsets, rejected, start = [], [], [], at
                 begin = at
             try:
-                records = self._records(message.value())
+                records = self._decode_records(message.value())
             except (pa.ArrowException, OSError, ValueError) as error:
                 reason = str(error) if isinstance(error, _TooManyRowsError) else "not Arrow IPC"
                 rejected.append(RejectedRecord(partition, begin, reason, ""))
@@ -175,19 +177,19 @@ class _ArrowPayload:
                 records = records.slice(begin - at)
                 if records.num_rows:
                     if self._meta:
-                        records = with_meta(records, self._meta, [message] * records.num_rows)
+                        records = with_metadata(records, self._meta, [message] * records.num_rows)
                     held.append(records)
                     offsets.append(np.arange(begin, begin + records.num_rows))
             begin = at + self.stride
             if sum(map(len, offsets)) >= DEFAULT_CHUNK_ROWS:
-                yield chunk()
+                yield build_chunk()
                 held, offsets, rejected, start = [], [], [], begin
         if start < begin:
-            yield chunk()
+            yield build_chunk()
 
-    def _records(self, value: bytes | None) -> pa.RecordBatch:
+    def _decode_records(self, value: bytes | None) -> pa.RecordBatch:
         if value is None:
-            return _nothing(self.columns)
+            return _empty_batch(self.columns)
         opened: Any = (
             pa.ipc.open_file(value) if value.startswith(b"ARROW1") else pa.ipc.open_stream(value)
         )
@@ -206,30 +208,30 @@ class _TooManyRowsError(ValueError):
     """A message has more than ROWS_A_MESSAGE rows."""
 
 
-def is_of_message(name: str) -> bool:
+def is_metadata_column(name: str) -> bool:
     """Return whether a column comes from the message's metadata instead of its payload."""
     return name in (KEY, TIMESTAMP) or name.startswith(HEADER)
 
 
-def with_meta(
+def with_metadata(
     columns: pa.RecordBatch, names: Sequence[str], messages: Sequence[Message]
 ) -> pa.RecordBatch:
     """Add metadata columns, given the message of each row."""
-    values: Any = ([_meta(message, name) for message in messages] for name in names)
+    values: Any = ([_metadata_value(message, name) for message in messages] for name in names)
     added: Any = map(pa.array, values)
     return pa.RecordBatch.from_arrays([*columns.columns, *added], [*columns.schema.names, *names])
 
 
-def time_ms_of(message: Message) -> int | None:
+def timestamp_ms(message: Message) -> int | None:
     """Return a message's timestamp in milliseconds since the Unix epoch, or None if it has none."""
     kind, at_ms = message.timestamp()
     # A producer writes -1 if it has no timestamp.
     return at_ms if kind and at_ms != -1 else None
 
 
-def _meta(message: Message, name: str) -> str | int | None:
+def _metadata_value(message: Message, name: str) -> str | int | None:
     if name == TIMESTAMP:
-        return time_ms_of(message)
+        return timestamp_ms(message)
     value = (
         message.key()
         if name == KEY
@@ -238,15 +240,15 @@ def _meta(message: Message, name: str) -> str | int | None:
     return value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else value
 
 
-def _nothing(columns: Sequence[str]) -> pa.RecordBatch:
+def _empty_batch(columns: Sequence[str]) -> pa.RecordBatch:
     return pa.RecordBatch.from_pydict({name: pa.nulls(0) for name in columns or ["nothing"]})
 
 
-def _has_head(value: bytes) -> bool:
+def _has_prefix(value: bytes) -> bool:
     return value[:1] in _HEADS
 
 
-def _without_head(value: bytes) -> bytes:
+def _strip_registry_prefix(value: bytes) -> bytes:
     """Remove a schema registry prefix if a JSON object follows it."""
     for length in _HEADS.get(value[:1], ()):
         if value[length : length + 1] == b"{":

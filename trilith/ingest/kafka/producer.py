@@ -15,12 +15,12 @@ import msgspec
 import numpy as np
 
 from trilith.base.clock import SystemClock
-from trilith.ingest.arrow import encoded, where
+from trilith.ingest.arrow import filter_rows, serialize
 from trilith.ingest.errors import SinkError
-from trilith.ingest.kafka.connection import client, library, produce
+from trilith.ingest.kafka.connection import import_kafka, make_client, produce
 from trilith.ingest.kafka.partitioners import LIBRDKAFKA_NAMES, key_hashes
 from trilith.ingest.kafka.payload import ROWS_A_MESSAGE
-from trilith.model.columns.packed import unpacked
+from trilith.model.columns.packed import unpack_columns
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -72,9 +72,9 @@ class TopicProducer:
         settings = topic.client_settings(
             linger_ms=1, compression_type="zstd", partitioner=LIBRDKAFKA_NAMES[partitioner]
         )
-        self._appending = threading.Lock()
-        self._kafka = library()
-        self._producer = client("Producer", settings)
+        self._append_lock = threading.Lock()
+        self._kafka = import_kafka()
+        self._producer = make_client("Producer", settings)
         self.too_large = 0
 
     def append(self, records: pa.RecordBatch) -> None:
@@ -82,29 +82,29 @@ class TopicProducer:
 
         An oversized message is split. A single oversized record is dropped, logged and counted.
         """
-        with self._appending:  # otherwise another thread could receive these delivery reports
-            self._send(list(self._messages(records)))
+        with self._append_lock:  # otherwise another thread could receive these delivery reports
+            self._send(list(self._encode_messages(records)))
 
-    def _messages(self, records: pa.RecordBatch) -> Iterator[_Message]:
+    def _encode_messages(self, records: pa.RecordBatch) -> Iterator[_Message]:
         if self._payload == "arrow":
-            for partition, rows in self._by_partition(records):
+            for partition, rows in self._group_by_partition(records):
                 for at in range(0, rows.num_rows, ROWS_A_MESSAGE):
                     part = rows.slice(at, ROWS_A_MESSAGE)
-                    yield _Message(part, encoded(part), partition=partition)
+                    yield _Message(part, serialize(part), partition=partition)
             return
         encode = msgspec.json.encode if self._payload == "json" else msgspec.msgpack.encode
-        for at, row in enumerate(unpacked(records).to_pylist()):
+        for at, row in enumerate(unpack_columns(records).to_pylist()):
             key = None if self._key is None else row[self._key].encode()
             yield _Message(records.slice(at, 1), encode(row), key)
 
-    def _by_partition(self, records: pa.RecordBatch) -> Iterator[tuple[int, pa.RecordBatch]]:
+    def _group_by_partition(self, records: pa.RecordBatch) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Group records by their key's Kafka partition, so that each group can be sent as one Arrow message."""
         if self._key is None:
             yield _ANY_PARTITION, records
             return
         chosen = key_hashes(records, self._key, self._partitioner) % self._count_partitions()
         for partition in np.unique(chosen).tolist():
-            yield partition, where(records, chosen == partition)
+            yield partition, filter_rows(records, chosen == partition)
 
     def _count_partitions(self) -> int:
         """Return the topic's number of partitions, or 1 if it does not exist yet. Raises SinkError."""
@@ -130,7 +130,7 @@ class TopicProducer:
                     message.value,
                     key=message.key,
                     partition=message.partition,
-                    on_delivery=partial(_record, failures, message),
+                    on_delivery=partial(_record_failure, failures, message),
                 )
             except self._kafka.KafkaException as error:
                 failures.append((message, error.args[0]))
@@ -147,7 +147,9 @@ class TopicProducer:
                 self._send([message])
             elif count > 1:
                 halves = message.records.slice(0, count // 2), message.records.slice(count // 2)
-                self._send([message._replace(records=half, value=encoded(half)) for half in halves])
+                self._send(
+                    [message._replace(records=half, value=serialize(half)) for half in halves]
+                )
             else:
                 self.too_large += 1
                 logger.error(
@@ -159,6 +161,8 @@ class TopicProducer:
                 )
 
 
-def _record(failures: list[tuple[_Message, Any]], message: _Message, error: Any, _: Any) -> None:
+def _record_failure(
+    failures: list[tuple[_Message, Any]], message: _Message, error: Any, _: Any
+) -> None:
     if error is not None:
         failures.append((message, error))

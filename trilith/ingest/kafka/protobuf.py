@@ -22,10 +22,10 @@ from trilith.ingest.kafka.decoding import (
     MOST_DEPTH,
     BadSchemaError,
     NotCompiledError,
-    Shape,
+    SchemaShape,
     UndecodableError,
 )
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.canonical import as_string
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -46,14 +46,16 @@ _WRAPPER = re.compile(r"google\.protobuf\.(Double|Float|U?Int(32|64)|Bool|String
 _FREE_FORM = ("google.protobuf.Struct", "google.protobuf.Value", "google.protobuf.ListValue")
 _US = 1_000_000
 _WELL_KNOWN: Mapping[str, Callable[[Any], Any]] = {
-    "google.protobuf.Timestamp": lambda at: decoding.instant(at.seconds * _US + at.nanos // 1_000),
+    "google.protobuf.Timestamp": lambda at: decoding.to_datetime(
+        at.seconds * _US + at.nanos // 1_000
+    ),
     "google.protobuf.Duration": lambda span: (span.seconds * 10**9 + span.nanos) / 10**9,
-    "google.type.Date": lambda on: decoding.calendar_day(on.year, on.month, on.day),
-    "google.type.TimeOfDay": lambda at: decoding.time_of_day(
+    "google.type.Date": lambda on: decoding.format_date(on.year, on.month, on.day),
+    "google.type.TimeOfDay": lambda at: decoding.format_time_of_day(
         (at.hours * 3_600 + at.minutes * 60 + at.seconds) * _US + at.nanos // 1_000
     ),
-    "google.type.Decimal": lambda number: _without_zeros(number.value),
-    "confluent.type.Decimal": lambda number: decoding.decimal_number(number.value, number.scale),
+    "google.type.Decimal": lambda number: _strip_trailing_zeros(number.value),
+    "confluent.type.Decimal": lambda number: decoding.decode_decimal(number.value, number.scale),
 }
 _ZEROS = re.compile(r"(-?[0-9]{1,400}\.[0-9]{0,400}[1-9])0{1,400}")
 # Message indexes are varints with 7 bits per byte. Three bytes suffice for any schema.
@@ -69,21 +71,21 @@ class ProtobufDecoder:
         # Use a private pool, because other versions of the schema have the same names.
         self._pool: Any = descriptor_pool.DescriptorPool()
         self._files: dict[str, Any] = {}
-        file = _compiled(schema.text)
+        file = _parse_file(schema.text)
         try:
-            self._add("the schema", file, schema.references)
+            self._add_file("the schema", file, schema.references)
         except (TypeError, RecursionError) as error:
             raise BadSchemaError(str(error)) from error
         self._file = self._indexed_file(file)
-        self._making = threading.Lock()
+        self._build_lock = threading.Lock()
         self._readers: dict[tuple[int, ...], tuple[Callable[[bytes], Any], Convert]] = {}
-        self._converts: dict[str, Convert] = {}
-        self._shapes: dict[str, Shape] = {}
-        self._roots: list[Shape] = []
+        self._converters: dict[str, Convert] = {}
+        self._shapes: dict[str, SchemaShape] = {}
+        self._roots: list[SchemaShape] = []
 
     def decode(self, message: bytes, at: int, room: ValueBudget) -> dict[str, Any]:
-        index, at = ((0,), at + 1) if message[at : at + 1] == b"\0" else _index(message, at)
-        parse, convert = self._readers.get(index) or self._reader(index)
+        index, at = ((0,), at + 1) if message[at : at + 1] == b"\0" else _parse_index(message, at)
+        parse, convert = self._readers.get(index) or self._message_reader(index)
         try:
             parsed = parse(message[at:])
         except (DecodeError, UnicodeError) as error:
@@ -91,15 +93,17 @@ class ProtobufDecoder:
         record: dict[str, Any] = convert(parsed, room, 0)
         return record
 
-    def declares(self, column: str) -> bool:
-        return any(root.has(column) for root in self._roots)
+    def has_column(self, column: str) -> bool:
+        return any(root.has_column(column) for root in self._roots)
 
-    def _add(self, name: str, file: Any, references: Mapping[str, str]) -> None:
+    def _add_file(self, name: str, file: Any, references: Mapping[str, str]) -> None:
         self._files[name] = file
         for other in file.dependency:
             if other not in self._files:
-                found = _compiled(references[other]) if other in references else _built_in(other)
-                self._add(other, found, references)
+                found = (
+                    _parse_file(references[other]) if other in references else _builtin_file(other)
+                )
+                self._add_file(other, found, references)
         file.name = name
         self._pool.Add(file)
 
@@ -115,30 +119,30 @@ class ProtobufDecoder:
             file = self._files[file.dependency[file.public_dependency[0]]]
         return file
 
-    def _reader(self, index: tuple[int, ...]) -> tuple[Callable[[bytes], Any], Convert]:
+    def _message_reader(self, index: tuple[int, ...]) -> tuple[Callable[[bytes], Any], Convert]:
         names, types = [self._file.package], self._file.message_type
         for place in index:
             if place >= len(types):
                 raise UndecodableError(_NO_SUCH_TYPE)
             names.append(types[place].name)
             types = types[place].nested_type
-        with self._making:
+        with self._build_lock:
             kind = self._pool.FindMessageTypeByName(".".join(filter(None, names)))
             parse = message_factory.GetMessageClass(kind).FromString
-            self._readers[index] = parse, self._record(kind, self._members)
-            self._roots.append(self._shape(kind))
+            self._readers[index] = parse, self._message_converter(kind, self._members)
+            self._roots.append(self._message_shape(kind))
         return self._readers[index]
 
-    def _record(self, kind: Any, members: Collection[str] | None) -> Convert:
+    def _message_converter(self, kind: Any, members: Collection[str] | None) -> Convert:
         steps = [
-            (field.name, _may_lack(field), self._field(field))
+            (field.name, _is_nullable(field), self._field_converter(field))
             for field in kind.fields
             if members is None or field.name in members
         ]
 
         def convert(message: Any, room: ValueBudget, depth: int) -> dict[str, Any]:
             if depth:
-                _descend(room, depth, len(steps) + 1)
+                _check_depth_and_budget(room, depth, len(steps) + 1)
             record: dict[str, Any] = {}
             for name, may_lack, step in steps:
                 if may_lack and not message.HasField(name):
@@ -151,23 +155,26 @@ class ProtobufDecoder:
 
         return convert
 
-    def _field(self, field: Any) -> Convert | None:
+    def _field_converter(self, field: Any) -> Convert | None:
         if _is_map(field):
-            value = self._value(field.message_type.fields_by_name["value"]) or _same
+            value = (
+                self._value_converter(field.message_type.fields_by_name["value"])
+                or _identity_converter
+            )
             # Sort the keys, because the library's order differs between processes.
             return lambda found, room, depth: {
-                text_of(key): value(found[key], room, depth) for key in sorted(found, key=str)
+                as_string(key): value(found[key], room, depth) for key in sorted(found, key=str)
             }
-        step = self._value(field)
+        step = self._value_converter(field)
         if not is_repeated(field):
             return step
         if field.type == FieldDescriptor.TYPE_FLOAT:
-            return _plain(decoding.short_floats)
+            return _as_converter(decoding.shorten_float32_list)
         if step is None:
-            return _plain(list)
+            return _as_converter(list)
         return lambda items, room, depth: [step(item, room, depth) for item in items]
 
-    def _value(self, field: Any) -> Convert | None:
+    def _value_converter(self, field: Any) -> Convert | None:
         if field.enum_type is not None:
             # If a number has two names, the first wins. An unknown number stays a number.
             names = {
@@ -175,56 +182,56 @@ class ProtobufDecoder:
             }
             return lambda number, _room, _depth: names.get(number, number)
         if field.type == FieldDescriptor.TYPE_FLOAT:
-            return _plain(decoding.short_float)
+            return _as_converter(decoding.shorten_float32)
         if field.type == FieldDescriptor.TYPE_BYTES:
-            return _plain(decoding.text_or_bytes)
+            return _as_converter(decoding.decode_if_utf8)
         kind = field.message_type
         if kind is None:
             return None
         name = kind.full_name
         if name in _WELL_KNOWN:
-            return _plain(_WELL_KNOWN[name])
+            return _as_converter(_WELL_KNOWN[name])
         if name in _FREE_FORM:
-            return _free_form
+            return _convert_free_form
         if _WRAPPER.fullmatch(name):
-            step = self._value(kind.fields_by_name["value"]) or _same
+            step = self._value_converter(kind.fields_by_name["value"]) or _identity_converter
             return lambda box, room, depth: step(box.value, room, depth)
 
         def convert(message: Any, room: ValueBudget, depth: int) -> Any:
             # Build this lazily, because a type may be recursive.
-            if name not in self._converts:
-                self._converts[name] = self._record(kind, None)
-            return self._converts[name](message, room, depth)
+            if name not in self._converters:
+                self._converters[name] = self._message_converter(kind, None)
+            return self._converters[name](message, room, depth)
 
         return convert
 
-    def _shape(self, kind: Any) -> Shape:
+    def _message_shape(self, kind: Any) -> SchemaShape:
         if kind.full_name not in self._shapes:
-            shape = self._shapes[kind.full_name] = Shape(is_open=kind.full_name in _FREE_FORM)
+            shape = self._shapes[kind.full_name] = SchemaShape(is_open=kind.full_name in _FREE_FORM)
             for field in () if kind.full_name in _WELL_KNOWN else kind.fields:
                 inner = field.message_type
                 # A string may contain a JSON object, and a list may hold the key-value entries of a map.
                 is_open = field.type == FieldDescriptor.TYPE_STRING or (
                     inner is not None and is_repeated(field) and "value" in inner.fields_by_name
                 )
-                others = [] if inner is None else [self._shape(inner)]
-                shape.members[field.name] = Shape(is_open=is_open, others=others)
+                others = [] if inner is None else [self._message_shape(inner)]
+                shape.members[field.name] = SchemaShape(is_open=is_open, others=others)
         return self._shapes[kind.full_name]
 
 
-def _index(message: bytes, at: int) -> tuple[tuple[int, ...], int]:
+def _parse_index(message: bytes, at: int) -> tuple[tuple[int, ...], int]:
     """Parse a message index, which is the path to a nested type. Return it and the next position."""
-    count, at = _number(message, at)
+    count, at = _parse_zigzag_varint(message, at)
     if count > MOST_DEPTH:
         raise UndecodableError(_NO_SUCH_TYPE)
     places = []
     for _ in range(count):
-        place, at = _number(message, at)
+        place, at = _parse_zigzag_varint(message, at)
         places.append(place)
     return tuple(places) or (0,), at
 
 
-def _number(message: bytes, at: int) -> tuple[int, int]:
+def _parse_zigzag_varint(message: bytes, at: int) -> tuple[int, int]:
     """Parse a non-negative zigzag varint. Return it and the next position."""
     found = 0
     for shift, byte in zip(range(0, _MOST_SHIFT, 7), message[at : at + 3], strict=False):
@@ -235,7 +242,7 @@ def _number(message: bytes, at: int) -> tuple[int, int]:
     raise UndecodableError(_NO_SUCH_TYPE)
 
 
-def _compiled(text: str) -> Any:
+def _parse_file(text: str) -> Any:
     try:
         return descriptor_pb2.FileDescriptorProto.FromString(base64.b64decode(text, validate=True))
     except ValueError as error:
@@ -244,7 +251,7 @@ def _compiled(text: str) -> Any:
         raise BadSchemaError(str(error)) from error
 
 
-def _built_in(name: str) -> Any:
+def _builtin_file(name: str) -> Any:
     """Return the descriptor of a .proto file that ships with the installed libraries."""
     found = _BUILT_IN.fullmatch(name)
     modules = []
@@ -264,27 +271,27 @@ def _built_in(name: str) -> Any:
     raise BadSchemaError(f"the schema imports {name}, which is not among its references")
 
 
-def _free_form(message: Any, room: ValueBudget, depth: int) -> Any:
-    _descend(room, depth, 1)
+def _convert_free_form(message: Any, room: ValueBudget, depth: int) -> Any:
+    _check_depth_and_budget(room, depth, 1)
     name = message.DESCRIPTOR.name
     if name == "Struct":
         fields = message.fields
-        return {key: _free_form(fields[key], room, depth + 1) for key in sorted(fields)}
+        return {key: _convert_free_form(fields[key], room, depth + 1) for key in sorted(fields)}
     if name == "ListValue":
-        return [_free_form(item, room, depth + 1) for item in message.values]
+        return [_convert_free_form(item, room, depth + 1) for item in message.values]
     chosen = message.WhichOneof("kind")
     if chosen in ("struct_value", "list_value"):
-        return _free_form(getattr(message, chosen), room, depth)
+        return _convert_free_form(getattr(message, chosen), room, depth)
     return None if chosen in (None, "null_value") else getattr(message, chosen)
 
 
-def _descend(room: ValueBudget, depth: int, values: int) -> None:
+def _check_depth_and_budget(room: ValueBudget, depth: int, values: int) -> None:
     if depth >= MOST_DEPTH:
         raise UndecodableError("Protobuf that is nested too deeply")
-    room.take(values)
+    room.spend(values)
 
 
-def _may_lack(field: Any) -> bool:
+def _is_nullable(field: Any) -> bool:
     """Return whether a Protobuf field is read as null when it is unset, instead of as its default value."""
     return bool(field.containing_oneof or (field.has_presence and not field.has_default_value))
 
@@ -293,15 +300,15 @@ def _is_map(field: Any) -> bool:
     return field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
 
 
-def _without_zeros(number: str) -> str:
+def _strip_trailing_zeros(number: str) -> str:
     """Strip trailing zeros, as in 12.50 to 12.5, so that the string gives the same ID as the number."""
     found = _ZEROS.fullmatch(number)
     return number if found is None else found[1]
 
 
-def _plain(convert: Callable[[Any], Any]) -> Convert:
+def _as_converter(convert: Callable[[Any], Any]) -> Convert:
     return lambda value, _room, _depth: convert(value)
 
 
-def _same(value: Any, _room: ValueBudget, _depth: int) -> Any:
+def _identity_converter(value: Any, _room: ValueBudget, _depth: int) -> Any:
     return value

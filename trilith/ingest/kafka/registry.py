@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from uuid import UUID
 
 from trilith.base.errors import OperationalError
-from trilith.base.redaction import is_secret, printable_url, redacted
+from trilith.base.redaction import is_secret_name, redact_text, redact_url
 from trilith.ingest.errors import SourceSpecError, WorkerError
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Registry:
     max_record_bytes: int = 1 << 20
 
     def __str__(self) -> str:
-        return f"the schema registry at {printable_url(self.url)}"
+        return f"the schema registry at {redact_url(self.url)}"
 
 
 class Schema(NamedTuple):
@@ -86,20 +86,20 @@ class RegistryClient:
         # An ID is unique only within a context. The registry finds the context by the subject.
         self._subject = f"{topic}-value"
         # Request compiled descriptors, so that no .proto parser is needed.
-        self._form = "serialized" if kind == "protobuf" else None
-        self._rejection = SchemaRegistryError
+        self._schema_format = "serialized" if kind == "protobuf" else None
+        self._error_type = SchemaRegistryError
         settings = {"url": registry.url, "timeout": _CALL_TIMEOUT_S, "max.retries": 0}
         try:
             self._client: Any = SchemaRegistryClient({**settings, **registry.settings})
         except (ValueError, TypeError, OSError) as error:
             raise SourceSpecError(
-                f"the schema registry client rejects its settings: {self._reported(error)}; check "
+                f"the schema registry client rejects its settings: {self._redact_error(error)}; check "
                 f"{registry.place}.tls and settings"
             ) from None
 
     def check_connection(self) -> None:
         """Check the connection. Raises RegistryError if the registry is unreachable or denies access."""
-        self._optional(self._client.get_schema_types)
+        self._call_optional(self._client.get_schema_types)
 
     def schema(self, schema_id: SchemaId) -> Schema | None:
         """Fetch a schema and the schemas that it references, or return None if the ID is unknown.
@@ -107,31 +107,39 @@ class RegistryClient:
         References are fetched only if the schema has the expected format. Raises RegistryError.
         """
         if isinstance(schema_id, UUID):
-            found = self._respond(self._client.get_schema_by_guid, str(schema_id), fmt=self._form)
+            found = self._call_registry(
+                self._client.get_schema_by_guid, str(schema_id), fmt=self._schema_format
+            )
             subject = None
         else:
             subject = self._subject
-            found = self._optional(self._client.get_schema, schema_id, subject, fmt=self._form)
+            found = self._call_optional(
+                self._client.get_schema, schema_id, subject, fmt=self._schema_format
+            )
             if found is None:
                 # The producer may name its subjects after the record instead of the topic.
                 subject = None
-                found = self._respond(self._client.get_schema, schema_id, fmt=self._form)
+                found = self._call_registry(
+                    self._client.get_schema, schema_id, fmt=self._schema_format
+                )
         if found is None:
             return None
         kind = str(found.schema_type or "avro").lower()
         if kind != self._kind or not found.references:
-            return Schema(kind, self._text(found), {})
-        context = "" if subject is None else self._context(schema_id)
-        return Schema(kind, self._text(found), self._references(found, schema_id, context))
+            return Schema(kind, self._schema_text(found), {})
+        context = "" if subject is None else self._schema_context(schema_id)
+        return Schema(
+            kind, self._schema_text(found), self._fetch_references(found, schema_id, context)
+        )
 
-    def _context(self, schema_id: SchemaId) -> str:
+    def _schema_context(self, schema_id: SchemaId) -> str:
         """Return a schema ID's registry context (a namespace such as ":.eu:"), or "" for the default."""
-        subjects = self._optional(
+        subjects = self._call_optional(
             self._client.get_subjects_by_schema_id, schema_id, self._subject, deleted=True
         )
-        return _context_of(subjects[0]) if subjects and isinstance(subjects, list) else ""
+        return _subject_context(subjects[0]) if subjects and isinstance(subjects, list) else ""
 
-    def _references(self, schema: Any, schema_id: SchemaId, context: str) -> dict[str, str]:
+    def _fetch_references(self, schema: Any, schema_id: SchemaId, context: str) -> dict[str, str]:
         """Fetch the texts of all schemas that a schema references, directly or indirectly, by name."""
         texts: dict[str, str] = {}
         waiting = [(reference, context) for reference in schema.references]
@@ -140,12 +148,16 @@ class RegistryClient:
                 continue
             subject = (
                 reference.subject
-                if _context_of(reference.subject)
+                if _subject_context(reference.subject)
                 else f"{parent}{reference.subject}"
             )
             # Old messages may still need a version that was deleted.
-            found = self._respond(
-                self._client.get_version, subject, reference.version, deleted=True, fmt=self._form
+            found = self._call_registry(
+                self._client.get_version,
+                subject,
+                reference.version,
+                deleted=True,
+                fmt=self._schema_format,
             )
             if found is None or len(texts) == _MOST_REFERENCES:
                 raise RegistryError(
@@ -153,41 +165,43 @@ class RegistryClient:
                     f"such as version {reference.version} of {subject}; register the missing schema again",
                     is_transient=False,
                 )
-            texts[reference.name] = self._text(found.schema)
-            own = _context_of(subject) or _context_of(found.subject)
+            texts[reference.name] = self._schema_text(found.schema)
+            own = _subject_context(subject) or _subject_context(found.subject)
             waiting += [(inner, own) for inner in found.schema.references or ()]
         return texts
 
-    def _optional(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
+    def _call_optional(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
         """Call the registry, and return None if the response is 403 Forbidden or 404 Not Found."""
         try:
-            return self._respond(ask, *arguments, **named)
+            return self._call_registry(ask, *arguments, **named)
         except RegistryError as error:
             if error.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
                 raise
         return None
 
-    def _text(self, schema: Any) -> str:
+    def _schema_text(self, schema: Any) -> str:
         if not isinstance(schema.schema_str, str):
             raise self._unexpected_response("no schema text")
         return schema.schema_str
 
-    def _respond(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
+    def _call_registry(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
         """Call the registry, and return None if the schema is unknown. Errors are raised without credentials."""
         place = self._registry.place
         try:
             return ask(*arguments, **named)
-        except self._rejection as error:
+        except self._error_type as error:
             status, code = error.http_status_code, error.error_code
         except (ValueError, KeyError, TypeError, AttributeError):
             raise self._unexpected_response(
                 "a response that is not from a schema registry"
             ) from None
         except Exception as error:  # noqa: BLE001  # of whichever library speaks HTTP for Confluent's
-            if _is_of_tls(error):
-                reason = f"TLS with {self._registry} failed ({self._reported(error)}); check {place}.url and tls"
+            if _is_tls_error(error):
+                reason = f"TLS with {self._registry} failed ({self._redact_error(error)}); check {place}.url and tls"
                 raise RegistryError(reason, is_transient=False) from None
-            reason = f"{self._registry} does not respond ({self._reported(error)}); check {place}"
+            reason = (
+                f"{self._registry} does not respond ({self._redact_error(error)}); check {place}"
+            )
             raise RegistryError(reason, is_transient=True) from None
         if code == _NO_SUCH_SCHEMA:
             return None
@@ -208,22 +222,22 @@ class RegistryClient:
         reason = f"{self._registry} returned {what}; check {self._registry.place}.url"
         return RegistryError(reason, is_transient=False, status=status)
 
-    def _reported(self, error: Exception) -> str:
+    def _redact_error(self, error: Exception) -> str:
         settings = self._registry.settings
-        secrets = [value for name, value in settings.items() if is_secret(name) and value]
+        secrets = [value for name, value in settings.items() if is_secret_name(name) and value]
         if login := settings.get("basic.auth.user.info"):
             secrets += filter(
                 None, [login.partition(":")[2], base64.b64encode(login.encode()).decode()]
             )
-        return redacted(str(error) or type(error).__name__, *secrets)[:_SHOWN_CHARS]
+        return redact_text(str(error) or type(error).__name__, *secrets)[:_SHOWN_CHARS]
 
 
-def _context_of(subject: object) -> str:
+def _subject_context(subject: object) -> str:
     found = _CONTEXT.match(str(subject))
     return "" if found is None else found[0]
 
 
-def _is_of_tls(error: BaseException | None) -> bool:
+def _is_tls_error(error: BaseException | None) -> bool:
     """Return whether an error is a TLS negotiation failure, as opposed to a dropped connection."""
     while error is not None:
         if isinstance(error, ssl.SSLError):

@@ -13,11 +13,11 @@ from uuid import UUID
 
 import numpy as np
 
-from trilith.ingest.kafka.decoding import MOST_VALUES, UndecodableError, ValueBudget, microseconds
-from trilith.ingest.kafka.payload import parted, time_ms_of, with_meta
+from trilith.ingest.kafka.decoding import MOST_VALUES, UndecodableError, ValueBudget, datetime_to_us
+from trilith.ingest.kafka.payload import split_metadata, timestamp_ms, with_metadata
 from trilith.ingest.kafka.registry import RegistryError
 from trilith.ingest.kafka.schemas import UnusableMessage
-from trilith.ingest.sources.json_records import ObjectParser, object_in
+from trilith.ingest.sources.json_records import ObjectParser, parse_json_object
 from trilith.ingest.sources.records import printable
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, RejectedRecord, lost_chunks
 from trilith.ps.stream import Span
@@ -59,10 +59,10 @@ class SchemaPayload:
         most_bytes: int,
         counted_us: str | None,
     ) -> None:
-        """Create the converter. Messages larger than `most_bytes` are rejected. KafkaView explains
+        """Create the converter. Messages larger than `most_bytes` are rejected. KafkaSettings explains
         `counted_us`.
         """
-        own, self._meta = parted(columns)
+        own, self._meta = split_metadata(columns)
         self.columns = (*(own or ()), *self._meta)
         self._parser = ObjectParser(own)
         self._schemas = schemas
@@ -72,9 +72,9 @@ class SchemaPayload:
         self._decoders: dict[bytes, Decoder] = {}
         self._unusable: dict[bytes, UnusableMessage] = {}
 
-    def declares(self, column: str) -> bool:
+    def has_column(self, column: str) -> bool:
         """Return whether the schema of any message read so far has this column."""
-        return any(decoder.declares(column) for decoder in list(self._decoders.values()))
+        return any(decoder.has_column(column) for decoder in list(self._decoders.values()))
 
     def chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
@@ -82,14 +82,14 @@ class SchemaPayload:
         at = 0
         while at < len(messages):
             part = messages[at : at + DEFAULT_CHUNK_ROWS]
-            chunk, count = self._chunk(partition, first, part)
+            chunk, count = self._decode_chunk(partition, first, part)
             if chunk is None:
                 return
             yield from lost_chunks(partition, begin, chunk.span.begin, self.columns)
             yield chunk
             at, begin = at + count, chunk.span.end
 
-    def _chunk(
+    def _decode_chunk(
         self, partition: str, first: int, messages: Sequence[Any]
     ) -> tuple[EventChunk | None, int]:
         """Decode the leading messages into a chunk. Return it and the number of messages consumed."""
@@ -100,7 +100,7 @@ class SchemaPayload:
             # Tombstones mark deleted keys and are not records.
             if value is not None:
                 try:
-                    found = self._record(message, value, budget)
+                    found = self._decode_record(message, value, budget)
                 except UndecodableError as error:
                     found = UnusableMessage(str(error))
                 except (_NotYetError, RegistryError) as error:
@@ -128,15 +128,15 @@ class SchemaPayload:
         if (name := self._counted_us) is not None:
             for record in records:
                 if isinstance(record.get(name), datetime):
-                    record[name] = microseconds(record[name])
-        chunk = self._parser.of_objects(span, np.array(offsets, np.int64), records, rejected)
+                    record[name] = datetime_to_us(record[name])
+        chunk = self._parser.from_objects(span, np.array(offsets, np.int64), records, rejected)
         if self._meta:
             by_offset = {message.offset() - first: message for message in messages[:count]}
             kept = [by_offset[offset] for offset in chunk.offsets.tolist()]
-            chunk = replace(chunk, columns=with_meta(chunk.columns, self._meta, kept))
+            chunk = replace(chunk, columns=with_metadata(chunk.columns, self._meta, kept))
         return chunk, count
 
-    def _record(
+    def _decode_record(
         self, message: Any, value: bytes, room: ValueBudget
     ) -> dict[str, Any] | UnusableMessage:
         if len(value) > self._most_bytes:
@@ -148,9 +148,9 @@ class SchemaPayload:
         if not 0 < end <= len(head):
             if named is not None or not value.lstrip().startswith(b"{"):
                 raise UndecodableError(_NO_ID)
-            found = object_in(value)
+            found = parse_json_object(value)
             return UnusableMessage(found) if isinstance(found, str) else found
-        decoder = self._decoders.get(head[:end]) or self._decoder(head[:end], message)
+        decoder = self._decoders.get(head[:end]) or self._get_decoder(head[:end], message)
         if isinstance(decoder, UnusableMessage):
             return decoder
         if named is None:
@@ -158,17 +158,17 @@ class SchemaPayload:
         # Protobuf's message index is in the header as well.
         return decoder.decode(head[end:] + value, 0, room)
 
-    def _decoder(self, head: bytes, message: Message) -> Decoder | UnusableMessage:
+    def _get_decoder(self, head: bytes, message: Message) -> Decoder | UnusableMessage:
         if head in self._unusable:
             return self._unusable[head]
         schema_id = UUID(bytes=head[1:]) if head[0] else int.from_bytes(head[1:], "big")
-        at_ms = time_ms_of(message)
+        at_ms = timestamp_ms(message)
         written_us = None if at_ms is None else at_ms * 1_000
-        found = self._schemas.decoder(schema_id, self._parser.members, written_us)
+        found = self._schemas.make_decoder(schema_id, self._parser.members, written_us)
         if found is None:
             raise _NotYetError
         if not isinstance(found, UnusableMessage):
             self._decoders[head] = found
-        elif found.is_final:
+        elif found.is_permanent:
             self._unusable[head] = found
         return found

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from trilith.base.background import in_background
+from trilith.base.background import run_in_background
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.kafka.decoding import BadSchemaError, NotCompiledError
 from trilith.ingest.kafka.registry import NOT_INSTALLED, RegistryClient, RegistryError
@@ -48,7 +48,7 @@ class UnusableMessage(NamedTuple):
     value: str | None = None
 
     @property
-    def is_final(self) -> bool:
+    def is_permanent(self) -> bool:
         """Whether this Kafka message can never be decoded, even if more schemas are registered."""
         return self.reason != _UNKNOWN
 
@@ -72,41 +72,41 @@ class SchemaCache:
         self._kind = kind
         self._clock = clock
         self._client = RegistryClient(registry, kind, topic)
-        self._make = _maker(kind)
+        self._make_decoder = _decoder_factory(kind)
         self._lock = threading.Lock()
-        self._known: dict[SchemaId, Schema] = {}
+        self._schemas: dict[SchemaId, Schema] = {}
         self._unknown_us: dict[SchemaId, int] = {}
-        self._questions: dict[SchemaId, _Request] = {}
+        self._requests: dict[SchemaId, _Request] = {}
         self._reported_s = -math.inf
         self.fault: str | None = None
 
     def check_connection(self) -> None:
         """Check the connection. Raises RegistryError if the registry is unreachable or denies access."""
-        response = in_background(self._client.check_connection, "registry")
+        response = run_in_background(self._client.check_connection, "registry")
         if not wait([response], _MOST_S).done:
-            raise self._silence()
+            raise self._timeout_error()
         response.result()
 
-    def decoder(
+    def make_decoder(
         self, schema_id: SchemaId, members: Collection[str] | None, written_us: int | None
     ) -> Decoder | UnusableMessage | None:
         """Create a decoder for a message, or return None while its schema is pending. Raises RegistryError.
 
         members, written_us: The top-level fields to convert (None for all), and the message's timestamp.
         """
-        if schema_id not in self._known:
+        if schema_id not in self._schemas:
             if self._is_unknown(schema_id, written_us):
                 return UnusableMessage(_UNKNOWN, str(schema_id))
-            self._request(schema_id)
-        if schema_id in self._known:
-            return self._decoder(schema_id, members)
+            self._fetch_schema(schema_id)
+        if schema_id in self._schemas:
+            return self._build_decoder(schema_id, members)
         return (
             UnusableMessage(_UNKNOWN, str(schema_id))
             if self._is_unknown(schema_id, written_us)
             else None
         )
 
-    def tell(self) -> None:
+    def log_waiting(self) -> None:
         """Log, at most once a minute, that messages are waiting for the registry."""
         now_s = self._clock.monotonic_s()
         if self.fault is not None and now_s >= self._reported_s + _REPORTED_EVERY_S:
@@ -121,71 +121,71 @@ class SchemaCache:
             written_us = now_us - 2 * _SETTLED_US
         return requested_us is not None and requested_us >= written_us + _SETTLED_US
 
-    def _request(self, schema_id: SchemaId) -> None:
+    def _fetch_schema(self, schema_id: SchemaId) -> None:
         """Ask the registry for a schema, and cache it if it arrives quickly. Raises RegistryError."""
-        question = self._question(schema_id)
+        question = self._get_or_send_request(schema_id)
         left_s = max(0.0, question.requested_s + _POLL_S - self._clock.monotonic_s())
         try:
             if wait([question.response], left_s).done:
                 schema: Schema | None = question.response.result()
             elif self._clock.monotonic_s() > question.requested_s + _MOST_S:
-                raise self._silence()
+                raise self._timeout_error()
             else:
                 return
         except RegistryError as error:
             if question.again_s is None:
                 question.again_s = self._clock.monotonic_s() + _AGAIN_S
-            raise self._recorded(error) from None
+            raise self._record_error(error) from None
         with self._lock:
             self.fault = None
-            self._questions.pop(schema_id, None)
+            self._requests.pop(schema_id, None)
             if schema is not None:
-                self._known[schema_id] = schema
+                self._schemas[schema_id] = schema
                 return
             if len(self._unknown_us) >= _MOST_UNKNOWN:
                 self._unknown_us.clear()
             self._unknown_us[schema_id] = question.requested_us
 
-    def _question(self, schema_id: SchemaId) -> _Request:
+    def _get_or_send_request(self, schema_id: SchemaId) -> _Request:
         """Return the pending or recently failed registry request for a schema, or send a new one."""
         with self._lock:
-            last, now_s = self._questions.get(schema_id), self._clock.monotonic_s()
+            last, now_s = self._requests.get(schema_id), self._clock.monotonic_s()
             if last is None or (last.again_s is not None and now_s >= last.again_s):
                 now_us = self._clock.now_us()
-                response = in_background(partial(self._client.schema, schema_id), "registry")
-                last = self._questions[schema_id] = _Request(response, now_s, now_us)
+                response = run_in_background(partial(self._client.schema, schema_id), "registry")
+                last = self._requests[schema_id] = _Request(response, now_s, now_us)
             return last
 
-    def _decoder(
+    def _build_decoder(
         self, schema_id: SchemaId, members: Collection[str] | None
     ) -> Decoder | UnusableMessage:
-        schema = self._known[schema_id]
+        schema = self._schemas[schema_id]
         if schema.kind != self._kind:
             name = _NAMES.get(schema.kind, "another format")
             advice = f"; that takes payload: {schema.kind}" if schema.kind in _NAMES else ""
             return UnusableMessage(f"{name}, not {_NAMES[self._kind]}{advice}", str(schema_id))
         try:
-            return self._make(schema, members)
+            return self._make_decoder(schema, members)
         except NotCompiledError:
             reason = (
                 f"{self._registry} returns schema {schema_id} as the text of a .proto file; Protobuf "
                 "needs a registry version that supports ?format=serialized"
             )
-            raise self._recorded(RegistryError(reason, is_transient=False)) from None
+            raise self._record_error(RegistryError(reason, is_transient=False)) from None
         except BadSchemaError as error:
             return UnusableMessage("of a schema that cannot be read", f"{schema_id}: {error}"[:200])
 
-    def _silence(self) -> RegistryError:
+    def _timeout_error(self) -> RegistryError:
         reason = f"{self._registry} does not respond (nothing for {_MOST_S:g} s); check {self._registry.place}"
         return RegistryError(reason, is_transient=True)
 
-    def _recorded(self, error: RegistryError) -> RegistryError:
+    def _record_error(self, error: RegistryError) -> RegistryError:
         """Record an error and return a copy, because re-raising one instance accumulates tracebacks."""
         self.fault = error.reason
         return RegistryError(error.reason, is_transient=error.is_transient, status=error.status)
 
 
-def _maker(kind: SchemaFormat) -> Callable[[Schema, Collection[str] | None], Decoder]:
+def _decoder_factory(kind: SchemaFormat) -> Callable[[Schema, Collection[str] | None], Decoder]:
     try:
         if kind == "avro":
             from trilith.ingest.kafka.avro import AvroDecoder

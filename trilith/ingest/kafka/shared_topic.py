@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import where
+from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import SourceError
-from trilith.ingest.kafka.connection import client, library
+from trilith.ingest.kafka.connection import import_kafka, make_client
 from trilith.ingest.kafka.partitioners import NO_KEY, key_hashes
 from trilith.ingest.kafka.source import KafkaTopicSource
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.ingest.kafka.connection import KafkaTopic
     from trilith.ingest.kafka.partitioners import Partitioner
-    from trilith.ingest.kafka.source import KafkaView
+    from trilith.ingest.kafka.source import KafkaSettings
     from trilith.ingest.stream.events import EventChunk
 
 logger = logging.getLogger(__name__)
@@ -38,7 +38,7 @@ _POLL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class JoinerShare:
     """The share of a topic's records that belongs to joiner `part` of `parts`, counting from 0.
 
     column: The column that holds a record's key.
@@ -55,26 +55,28 @@ class Share:
 class SharedTopic(KafkaTopicSource):
     """A source that reads one joiner's share of a Kafka topic. Only read() and wait() are thread-safe."""
 
-    def __init__(self, topic: KafkaTopic, view: KafkaView, share: Share) -> None:
+    def __init__(self, topic: KafkaTopic, view: KafkaSettings, share: JoinerShare) -> None:
         """Open the joiner's partitions. Raises SourceError, SourceSpecError."""
         self._share = share
-        self._numbers: Sequence[int] = ()
+        self._partition_numbers: Sequence[int] = ()
         self._reads_all = self._has_reported = self.has_new_partitions = False
         super().__init__(topic, view)
-        self._group = client("Consumer", {**topic.consumer_settings(), "group.id": share.group})
+        self._group = make_client(
+            "Consumer", {**topic.consumer_settings(), "group.id": share.group}
+        )
 
-    def recognise(self, known: Collection[str]) -> list[str]:
+    def match_partitions(self, known: Collection[str]) -> list[str]:
         """Decide which partitions to read, given the partitions (`known`) that were read before a restart."""
         prefix = f"{self._topic.topic}/"
-        numbers = [self._parsed(name)[0] for name in known if name.startswith(prefix)]
-        if not all(map(self._is_own, numbers)):
+        numbers = [self._parse_partition_name(name)[0] for name in known if name.startswith(prefix)]
+        if not all(map(self._is_own_partition, numbers)):
             self._read_all("it read all partitions before its restart")
         if error := self._poll_reports(_CALL_TIMEOUT_S):
             reason = f"consumer group {self._share.group} does not respond: {error}"
             raise SourceError(self._topic.topic, 0, f"{reason}; check the broker")
         if not numbers and not self._reads_all:
-            self._sample_others()
-        return super().recognise(known)
+            self._check_other_partitions()
+        return super().match_partitions(known)
 
     def partitions(self) -> Sequence[str]:
         """List the Kafka partitions to read: this joiner's share, or all if a record was misrouted."""
@@ -83,33 +85,37 @@ class SharedTopic(KafkaTopicSource):
         self.has_new_partitions = False
         return super().partitions()
 
-    def own(self, chunk: EventChunk) -> EventChunk:
+    def filter_owned(self, chunk: EventChunk) -> EventChunk:
         """Return a chunk reduced to the records that this joiner process owns. Raises SourceError."""
-        is_own = self._owners(chunk) == self._share.part
-        return chunk if is_own.all() else replace(chunk, columns=where(chunk.columns, is_own))
+        is_own = self._owning_joiners(chunk) == self._share.part
+        return chunk if is_own.all() else replace(chunk, columns=filter_rows(chunk.columns, is_own))
 
-    def _select(self, numbers: Sequence[int]) -> Sequence[int]:
-        self._numbers = numbers or self._numbers
+    def _select_partitions(self, numbers: Sequence[int]) -> Sequence[int]:
+        self._partition_numbers = numbers or self._partition_numbers
         if len(numbers) % self._share.parts:
             self._record_fallback(
                 f"its {len(numbers)} partitions are not a multiple of the {self._share.parts} joiners"
             )
-        return numbers if self._reads_all else [n for n in numbers if self._is_own(n)]
+        return numbers if self._reads_all else [n for n in numbers if self._is_own_partition(n)]
 
-    def _is_own(self, number: int) -> bool:
+    def _is_own_partition(self, number: int) -> bool:
         return number % self._share.parts == self._share.part
 
-    def _owners(self, chunk: EventChunk) -> I64:
+    def _owning_joiners(self, chunk: EventChunk) -> I64:
         """Return the joiner that owns each record. If one is misrouted, start reading all partitions."""
-        share, number = self._share, self._parsed(chunk.span.partition)[0]
+        share, number = self._share, self._parse_partition_name(chunk.span.partition)[0]
         hashes = key_hashes(chunk.columns, share.column, share.partitioner)
         # The joiner of the partition counts a record without a key as unusable.
         owners = np.where(hashes == NO_KEY, number, hashes) % share.parts
         is_misplaced = owners != number % share.parts
         # With any other number of partitions, all joiners read everything anyway.
-        if is_misplaced.any() and not self._has_reported and not len(self._numbers) % share.parts:
+        if (
+            is_misplaced.any()
+            and not self._has_reported
+            and not len(self._partition_numbers) % share.parts
+        ):
             key = chunk.columns[share.column][int(is_misplaced.argmax())]
-            self._report(number)
+            self._report_misrouted(number)
             self._read_all(
                 f"{share.column} {str(key)[:100]} is in partition {number}, where {share.partitioner} does not put "
                 f"it. Other joiners may have missed such records so far. Use {share.column} as the message key, "
@@ -117,20 +123,22 @@ class SharedTopic(KafkaTopicSource):
             )
         return owners
 
-    def _sample_others(self) -> None:
+    def _check_other_partitions(self) -> None:
         """Check the oldest records of other joiners' partitions for records that are misrouted."""
         whole = KafkaTopicSource(self._topic, replace(self._view, follow=False, vouch=False))
         for name in whole.partitions():
-            if not self._reads_all and not self._is_own(self._parsed(name)[0]):
-                for chunk in whole.preview(name) if whole.records(name) else ():
-                    self._owners(chunk)
+            if not self._reads_all and not self._is_own_partition(
+                self._parse_partition_name(name)[0]
+            ):
+                for chunk in whole.preview(name) if whole.count_records(name) else ():
+                    self._owning_joiners(chunk)
 
     def _poll_reports(self, timeout_s: float) -> str | None:
         """Read all partitions if another joiner reported a misrouted record. Return any Kafka error."""
         if self._reads_all:
             return None
-        kafka = library()
-        partitions = [kafka.TopicPartition(self._topic.topic, n) for n in self._numbers]
+        kafka = import_kafka()
+        partitions = [kafka.TopicPartition(self._topic.topic, n) for n in self._partition_numbers]
         try:
             reports = self._group.committed(partitions, timeout=timeout_s)
         except kafka.KafkaException as failure:
@@ -147,9 +155,9 @@ class SharedTopic(KafkaTopicSource):
             (str(report.error.str()) for report in reports if report.error is not None), None
         )
 
-    def _report(self, number: int) -> None:
+    def _report_misrouted(self, number: int) -> None:
         """Tell the other joiners to read all partitions, as a record was misrouted. Raises SourceError."""
-        kafka = library()
+        kafka = import_kafka()
         report = kafka.TopicPartition(self._topic.topic, number, 1)
         try:
             [result] = self._group.commit(offsets=[report], asynchronous=False)
@@ -170,7 +178,7 @@ class SharedTopic(KafkaTopicSource):
         """Start reading all Kafka partitions, the added ones from their beginning. Raises SourceError."""
         if not self._reads_all:
             self._record_fallback(reason)
-            self._find("beginning", _CALL_TIMEOUT_S)
+            self._discover_partitions("beginning", _CALL_TIMEOUT_S)
 
     def _record_fallback(self, reason: str) -> None:
         if not self._reads_all:

@@ -21,9 +21,9 @@ import msgspec
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import SinkError, SourceSpecError, WorkerError
-from trilith.ingest.kafka.connection import client, library, produce
+from trilith.ingest.kafka.connection import import_kafka, make_client, produce
 from trilith.ingest.kafka.consumer import TopicConsumer
-from trilith.model.columns.packed import unpacked
+from trilith.model.columns.packed import unpack_columns
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping
@@ -62,25 +62,25 @@ class KafkaSink:
 
         Raises SinkError if no broker responds or the partition does not exist.
         """
-        self._kafka = library()
+        self._kafka = import_kafka()
         self._topic = topic
         self._partition = partition
         self._name = producer
-        self._where = f"{topic.topic}/{partition}"
+        self._partition_label = f"{topic.topic}/{partition}"
         self._transactional_id = f"trilith-{topic.topic}-{partition}-{producer}"
         # None between an error and the next append.
         self._producer: Any = None
         self._has_transactions = False
         # A client whose init_transactions timed out. It keeps trying in the background.
-        self._pending: Any = None
-        self._is_begun = False
+        self._pending_producer: Any = None
+        self._in_transaction = False
         # Whether to send messages one by one, because the topic rejects batches of the usual size.
-        self._is_alone = False
+        self._sends_singly = False
         # The broker's delivery errors, by record index.
         self._rejected: dict[int, Any] = {}
         self._newest = _Append()
         self.topic_partitions = 0
-        self._begin()
+        self._start_producer()
 
     @property
     def last_sequence(self) -> int:
@@ -90,28 +90,28 @@ class KafkaSink:
     def append(self, records: pa.RecordBatch, sequence: int) -> None:
         """Append records exactly once. A record that is too large for the topic is dropped and logged."""
         if self._producer is None:
-            self._begin()
-        elif self._pending is not None:
-            self._poll_pending()
+            self._start_producer()
+        elif self._pending_producer is not None:
+            self._poll_pending_transactions()
         if sequence <= self.last_sequence:
             return
-        values = dict(enumerate(map(msgspec.json.encode, unpacked(records).to_pylist())))
+        values = dict(enumerate(map(msgspec.json.encode, unpack_columns(records).to_pylist())))
         count = len(values)
-        while too_large := self._write(values, sequence, count):
-            if self._rejected and not self._is_alone:
-                self._is_alone = True
+        while too_large := self._write_missing(values, sequence, count):
+            if self._rejected and not self._sends_singly:
+                self._sends_singly = True
             else:
                 logger.error(
                     "%s: dropped %d records that exceed the message size limit; raise the topic's "
                     "max.message.bytes, and message.max.bytes in join.kafka.settings",
-                    self._where,
+                    self._partition_label,
                     len(too_large),
                 )
                 values = {place: value for place, value in values.items() if place not in too_large}
-            self._begin()
+            self._start_producer()
         self._newest = _Append(sequence, count, range(count))
 
-    def _write(self, values: Mapping[int, bytes], sequence: int, count: int) -> set[int]:
+    def _write_missing(self, values: Mapping[int, bytes], sequence: int, count: int) -> set[int]:
         """Send an append's missing records. If any are too large, return their indices and do not commit."""
         there = self._newest.places if sequence == self._newest.sequence else set()
         too_large, self._rejected = set(), {}
@@ -128,18 +128,18 @@ class KafkaSink:
             left = self._producer.flush(_CALL_TIMEOUT_S)
             others = [error for error in self._rejected.values() if error.code() != size]
             if left or others:
-                raise self._failure(
+                raise self._reset_after_failure(
                     others[0].str() if others else f"no reply for {_CALL_TIMEOUT_S:g} s"
                 )
             too_large |= self._rejected.keys()
-            if self._is_begun and not too_large:
+            if self._in_transaction and not too_large:
                 self._producer.commit_transaction(_CALL_TIMEOUT_S)
-                self._is_begun = False
+                self._in_transaction = False
         except (self._kafka.KafkaException, SystemError) as error:
-            # After a fatal error the client still calls _delivered, which Python turns into SystemError.
+            # After a fatal error the client still calls _on_delivery, which Python turns into SystemError.
             cause: Any = error.__cause__ if isinstance(error, SystemError) else error
             reason = cause.args[0].str() if cause else self._fatal_reason() or str(error)
-            raise self._failure(reason) from error
+            raise self._reset_after_failure(reason) from error
         return too_large
 
     def _fatal_reason(self) -> str | None:
@@ -150,57 +150,59 @@ class KafkaSink:
             return str(error.args[0].str()) if error.args[0].fatal() else None
         return None
 
-    def _failure(self, reason: str) -> SinkError:
+    def _reset_after_failure(self, reason: str) -> SinkError:
         """Discard the client and return an error. The next client recovers its state from the topic."""
         self._producer.purge()
         self._producer = None
-        return SinkError(f"cannot write records to {self._where}: {reason}; retrying")
+        return SinkError(f"cannot write records to {self._partition_label}: {reason}; retrying")
 
     def _produce(self, value: bytes, number: bytes) -> None:
-        if self._has_transactions and not self._is_begun:
+        if self._has_transactions and not self._in_transaction:
             self._producer.begin_transaction()
-            self._is_begun = True
+            self._in_transaction = True
         produce(
             self._producer,
             self._topic.topic,
             value,
             partition=self._partition,
             headers=[(_PRODUCER, self._name.encode()), (_NUMBER, number)],
-            on_delivery=partial(self._delivered, _Number.unpack(number)[1]),
+            on_delivery=partial(self._on_delivery, _Number.unpack(number)[1]),
         )
 
-    def _delivered(self, place: int, error: Any, message: Any) -> None:
+    def _on_delivery(self, place: int, error: Any, message: Any) -> None:
         del message
         if error is not None:
             self._rejected[place] = error
 
-    def _begin(self) -> None:
+    def _start_producer(self) -> None:
         """Take over from the previous producer of this name. After a SinkError, the next append retries."""
         own: dict[str, Any] = {"linger_ms": 1, "compression_type": "zstd"}
-        if self._is_alone:
+        if self._sends_singly:
             own["batch_num_messages"] = 1
-        self._is_begun, self._pending = False, None
+        self._in_transaction, self._pending_producer = False, None
         try:
-            reason = self._fence(
+            reason = self._init_transactions(
                 self._topic.client_settings(transactional_id=self._transactional_id, **own)
             )
             if reason is None:
                 self._has_transactions = True
             else:
-                self._fall_back(reason, self._topic.client_settings(enable_idempotence=True, **own))
-            self._newest = self._recovered()
+                self._disable_transactions(
+                    reason, self._topic.client_settings(enable_idempotence=True, **own)
+                )
+            self._newest = self._recover_last_append()
         except WorkerError:
-            self._producer = self._pending = None
+            self._producer = self._pending_producer = None
             raise
 
-    def _fence(self, settings: Mapping[str, Any]) -> str | None:
+    def _init_transactions(self, settings: Mapping[str, Any]) -> str | None:
         """Initialize Kafka transactions, which aborts any that an earlier producer with this name left open.
 
         Returns None on success, or the reason why transactions are unavailable.
         """
         codes = self._kafka.KafkaError
         try:
-            self._producer = client("Producer", settings)
+            self._producer = make_client("Producer", settings)
             self._producer.init_transactions(_CALL_TIMEOUT_S)
         except SourceSpecError as rejection:
             return str(rejection)
@@ -214,61 +216,67 @@ class KafkaSink:
                 codes.CLUSTER_AUTHORIZATION_FAILED,
             }
             if self._has_transactions or not (is_timeout or is_rejected):
-                raise self._failure(error.str()) from failure
+                raise self._reset_after_failure(error.str()) from failure
             if is_timeout:
-                self._responded(self._producer.list_topics, self._topic.topic)
+                self._call_broker(self._producer.list_topics, self._topic.topic)
                 # The coordinator may be down temporarily, or permanently if its own topic cannot be created.
                 if self._has_open_transaction():
-                    raise self._failure(
+                    raise self._reset_after_failure(
                         f"a Kafka transaction is still open ({error.str()})"
                     ) from failure
-                self._pending = self._producer
+                self._pending_producer = self._producer
             return str(error.str())
         return None
 
     def _has_open_transaction(self) -> bool:
         """Return whether the partition has messages from a transaction that is neither committed nor aborted."""
         written, decided = (
-            self._responded(self._reader(level).bounds, self._partition)[1]
+            self._call_broker(self._make_consumer(level).offset_range, self._partition)[1]
             for level in ("read_uncommitted", "read_committed")
         )
         return bool(decided < written)
 
-    def _fall_back(self, reason: str, settings: Mapping[str, Any]) -> None:
-        self._producer = client("Producer", settings)
+    def _disable_transactions(self, reason: str, settings: Mapping[str, Any]) -> None:
+        self._producer = make_client("Producer", settings)
         logger.warning(
             "%s is written without transactions (%s). Examples can be duplicated if a joiner loses its connection "
             "to the broker and restarts; %s",
-            self._where,
+            self._partition_label,
             reason,
             f"allow the transactional ID {self._transactional_id}"
-            if self._pending is None
+            if self._pending_producer is None
             else "transactions will be used as soon as the broker's transaction coordinator responds",
         )
 
-    def _poll_pending(self) -> None:
+    def _poll_pending_transactions(self) -> None:
         """Start using transactions if the broker's transaction coordinator is now available. Does not block."""
         try:
-            self._pending.init_transactions(0)
+            self._pending_producer.init_transactions(0)
         except self._kafka.KafkaException as failure:
             if not failure.args[0].retriable():
-                self._pending = None
+                self._pending_producer = None
             return
-        self._producer, self._pending, self._has_transactions = self._pending, None, True
-        logger.warning("%s is written with transactions from now on", self._where)
+        self._producer, self._pending_producer, self._has_transactions = (
+            self._pending_producer,
+            None,
+            True,
+        )
+        logger.warning("%s is written with transactions from now on", self._partition_label)
 
-    def _recovered(self) -> _Append:
+    def _recover_last_append(self) -> _Append:
         """Find this producer's last append by scanning the partition backward from its end."""
-        reader = self._reader("read_committed")
-        self.topic_partitions = len(self._responded(reader.partitions))
+        reader = self._make_consumer("read_committed")
+        self.topic_partitions = len(self._call_broker(reader.partitions))
         if self._partition >= self.topic_partitions:
-            raise SinkError(f"there is no partition {self._where}; create the topic first")
-        oldest, end = self._responded(reader.bounds, self._partition)
+            raise SinkError(
+                f"there is no partition {self._partition_label}; create the topic first"
+            )
+        oldest, end = self._call_broker(reader.offset_range, self._partition)
         sequence, count, places = 0, 0, set[int]()
         step, has_earlier = _FIRST_STEP, False
         while end > oldest:
             begin = max(oldest, end - step)
-            for number, place, of in self._numbers(reader, begin, end):
+            for number, place, of in self._scan_sequences(reader, begin, end):
                 has_earlier |= sequence not in (0, number)
                 if number > sequence:
                     sequence, count, places = number, of, set()
@@ -277,12 +285,14 @@ class KafkaSink:
             if has_earlier or (sequence and len(places) == count):
                 return _Append(sequence, count, places)
             end, step = begin, step * 2
-        if places and self._responded(reader.bounds, self._partition)[0] > 0:
+        if places and self._call_broker(reader.offset_range, self._partition)[0] > 0:
             # Retention has deleted the start of the append.
             places.update(range(min(places)))
         return _Append(sequence, count, places)
 
-    def _numbers(self, reader: TopicConsumer, at: int, end: int) -> Iterator[tuple[int, ...]]:
+    def _scan_sequences(
+        self, reader: TopicConsumer, at: int, end: int
+    ) -> Iterator[tuple[int, ...]]:
         """Yield (sequence, record index, record count) for this producer's messages from offset `at` to
         `end`.
         """
@@ -295,22 +305,22 @@ class KafkaSink:
                 headers: Any = dict(message.headers() or ())
                 if headers.get(_PRODUCER) == name:
                     yield _Number.unpack(headers[_NUMBER])
-            if reader.is_gone(self._partition):
+            if reader.is_offset_out_of_range(self._partition):
                 # Retention deletes messages while they are read.
-                oldest, _ = self._responded(reader.bounds, self._partition)
+                oldest, _ = self._call_broker(reader.offset_range, self._partition)
                 at = max(oldest, at)
                 reader.open(self._partition, at)
             if clock.monotonic_s() > heard_s + _CALL_TIMEOUT_S:
                 raise SinkError(
-                    f"{self._where} cannot be read: no response for {_CALL_TIMEOUT_S:g} s"
+                    f"{self._partition_label} cannot be read: no response for {_CALL_TIMEOUT_S:g} s"
                 )
         reader.close(self._partition)
 
-    def _reader(self, isolation: str) -> TopicConsumer:
+    def _make_consumer(self, isolation: str) -> TopicConsumer:
         settings = {**self._topic.settings, "isolation.level": isolation}
         return TopicConsumer(replace(self._topic, settings=settings))
 
-    def _responded(self, ask: Callable[..., Any], *about: Any) -> Any:
+    def _call_broker(self, ask: Callable[..., Any], *about: Any) -> Any:
         try:
             return ask(*about, _CALL_TIMEOUT_S)
         except self._kafka.KafkaException as error:

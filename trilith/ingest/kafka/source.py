@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Literal
 from trilith.base.clock import SystemClock
 from trilith.base.stopwatch import Stopwatch
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.ingest.kafka.connection import library
+from trilith.ingest.kafka.connection import import_kafka
 from trilith.ingest.kafka.consumer import TopicConsumer
 from trilith.ingest.kafka.identity import TopicIdentity
-from trilith.ingest.kafka.payload import payload_of
+from trilith.ingest.kafka.payload import make_payload_decoder
 from trilith.ingest.kafka.registry import RegistryError
 from trilith.ingest.kafka.schema_payload import SchemaPayload
 from trilith.ingest.kafka.schemas import SchemaCache
-from trilith.ingest.sources.stored_columns import names_within
+from trilith.ingest.sources.stored_columns import nested_column_names
 from trilith.ingest.stream.events import PREVIEWED_RECORDS, lost_chunks, quiet_chunk
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.ingest.kafka.connection import KafkaTopic
-    from trilith.ingest.kafka.payload import Payload, PayloadFormat
+    from trilith.ingest.kafka.payload import PayloadDecoder, PayloadFormat
     from trilith.ingest.kafka.registry import Registry, SchemaFormat
     from trilith.ingest.stream.events import EventChunk
 
@@ -58,7 +58,7 @@ _ANOTHER = "the topic was deleted and recreated with the same name. Rename the j
 
 
 @dataclass(frozen=True, slots=True)
-class KafkaView:
+class KafkaSettings:
     """The settings for reading a Kafka topic.
 
     columns: The columns to read, or None for all. follow: Wait for new messages. begin: Where to start.
@@ -83,7 +83,7 @@ class KafkaTopicSource:
     Partitions that are added later are read from their beginning.
     """
 
-    def __init__(self, topic: KafkaTopic, view: KafkaView, clock: Clock | None = None) -> None:
+    def __init__(self, topic: KafkaTopic, view: KafkaSettings, clock: Clock | None = None) -> None:
         """Connect to the topic. Raises SourceError if the broker, schema registry or topic is unavailable."""
         self._clock = SystemClock() if clock is None else clock
         self._topic = topic
@@ -91,14 +91,14 @@ class KafkaTopicSource:
         self._schemas: SchemaCache | None = None
         self._payload = self._open_payload()
         # Partitions whose next message waits for its schema.
-        self._held: set[str] = set()
+        self._held_partitions: set[str] = set()
         self._consumer = TopicConsumer(topic)
         self._names: dict[int, str] = {}
-        self._naming = threading.Lock()
+        self._names_lock = threading.Lock()
         self._identity = TopicIdentity(topic, self._clock) if view.follow else None
         # The truncated partitions, each with the offset up to which it had been read.
-        self._cut_off: set[tuple[str, int]] = set()
-        self._find(view.begin, _CALL_TIMEOUT_S)
+        self._truncated: set[tuple[str, int]] = set()
+        self._discover_partitions(view.begin, _CALL_TIMEOUT_S)
 
     @property
     def is_live(self) -> bool:
@@ -107,12 +107,12 @@ class KafkaTopicSource:
     def partitions(self) -> Sequence[str]:
         if self._view.follow:
             try:
-                self._find("beginning", _POLL_S)
+                self._discover_partitions("beginning", _POLL_S)
             except SourceError as error:
                 logger.warning("%s", error)
         return [name for _, name in sorted(self._names.items())]
 
-    def recognise(self, known: Collection[str]) -> list[str]:
+    def match_partitions(self, known: Collection[str]) -> list[str]:
         for partition in known:
             found = _PARTITION.fullmatch(partition)
             if (
@@ -123,20 +123,20 @@ class KafkaTopicSource:
                 self._names[int(found["number"])] = partition
         return []
 
-    def records(self, partition: str) -> int:
+    def count_records(self, partition: str) -> int:
         """Return the number of records ever written to a partition, including those that were deleted."""
-        number, first = self._parsed(partition)
-        return max(0, self._bounds(number)[1] - first) * self._payload.stride
+        number, first = self._parse_partition_name(partition)
+        return max(0, self._offset_bounds(number)[1] - first) * self._payload.stride
 
     def wait(self, timeout_s: float) -> None:
-        if self._held:
+        if self._held_partitions:
             # The consumer has queued messages, so its wait() would return immediately.
-            _pause(min(timeout_s, _AGAIN_S))
+            _sleep(min(timeout_s, _AGAIN_S))
         else:
             self._consumer.wait(timeout_s)
 
-    def why_unread(self) -> str | None:
-        if self._held and self._schemas is not None and self._schemas.fault is not None:
+    def unreadable_reason(self) -> str | None:
+        if self._held_partitions and self._schemas is not None and self._schemas.fault is not None:
             return self._schemas.fault
         responded_s = 0.0 if self._identity is None else self._identity.responded_s
         if not self._consumer.is_down(responded_s):
@@ -145,10 +145,10 @@ class KafkaTopicSource:
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         """Yield the first chunks of a partition's oldest remaining messages."""
-        number, first = self._parsed(partition)
-        begin = max(0, self._bounds(number)[0] - first) * self._payload.stride
-        for chunk in self._reading(partition, begin):
-            if chunk.is_quiet:
+        number, first = self._parse_partition_name(partition)
+        begin = max(0, self._offset_bounds(number)[0] - first) * self._payload.stride
+        for chunk in self._read_chunks(partition, begin):
+            if chunk.is_idle_marker:
                 return
             yield chunk
             # Deleted messages or tombstones may precede the first record.
@@ -161,15 +161,15 @@ class KafkaTopicSource:
         With a registry, also include requested columns that the oldest or newest messages' schemas declare.
         """
         view = replace(self._view, columns=None, follow=False, begin="beginning", skip_lost=False)
-        return KafkaTopicSource(self._topic, view)._columns(self._view.columns or ())  # noqa: SLF001
+        return KafkaTopicSource(self._topic, view)._discover_columns(self._view.columns or ())  # noqa: SLF001
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        return self._reading(partition, begin)
+        return self._read_chunks(partition, begin)
 
-    def _open_payload(self) -> Payload:
+    def _open_payload(self) -> PayloadDecoder:
         view = self._view
         if view.payload != "avro" and view.payload != "protobuf":  # spelled out for mypy
-            return payload_of(view.payload, view.columns)
+            return make_payload_decoder(view.payload, view.columns)
         if view.registry is None:
             raise SourceSpecError(f"{view.payload} messages need a schema registry")
         self._schemas = SchemaCache(view.registry, view.payload, self._topic.topic, self._clock)
@@ -181,28 +181,28 @@ class KafkaTopicSource:
             self._schemas, view.columns, view.registry.max_record_bytes, view.counted_us
         )
 
-    def _columns(self, wanted: Sequence[str]) -> list[str]:
+    def _discover_columns(self, wanted: Sequence[str]) -> list[str]:
         found: dict[str, None] = {}
         for partition in self.partitions():
             for chunk in self.preview(partition):
-                found |= dict.fromkeys(names_within(chunk.columns, wanted))
+                found |= dict.fromkeys(nested_column_names(chunk.columns, wanted))
         payload = self._payload
         if not found or not isinstance(payload, SchemaPayload):
             return list(found)
         for partition in self.partitions():
-            if any(name not in found and not payload.declares(name) for name in wanted):
+            if any(name not in found and not payload.has_column(name) for name in wanted):
                 found |= dict.fromkeys(self._newest_columns(partition, wanted))
-        return list(found | dict.fromkeys(filter(payload.declares, wanted)))
+        return list(found | dict.fromkeys(filter(payload.has_column, wanted)))
 
     def _newest_columns(self, partition: str, wanted: Sequence[str]) -> Iterator[str]:
-        number, first = self._parsed(partition)
-        oldest, end = self._bounds(number)
-        for chunk in self._reading(partition, max(oldest, end - PREVIEWED_RECORDS) - first):
-            yield from names_within(chunk.columns, wanted)
+        number, first = self._parse_partition_name(partition)
+        oldest, end = self._offset_bounds(number)
+        for chunk in self._read_chunks(partition, max(oldest, end - PREVIEWED_RECORDS) - first):
+            yield from nested_column_names(chunk.columns, wanted)
             if chunk.span.end >= end - first:
                 return
 
-    def _chunks(
+    def _decode_chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
     ) -> Iterator[EventChunk]:
         """Decode messages into chunks of records, waiting for any schema that is still being fetched."""
@@ -214,29 +214,31 @@ class KafkaTopicSource:
             while True:
                 try:
                     for chunk in self._payload.chunks(partition, first, begin, messages):
-                        self._held.discard(partition)
+                        self._held_partitions.discard(partition)
                         begin = chunk.span.end
                         yield chunk
-                        heard_s = attention.look()
+                        heard_s = attention.elapsed_s()
                 except RegistryError as error:
-                    is_over = not error.is_transient or attention.look() > heard_s + _MOST_SILENT_S
+                    is_over = (
+                        not error.is_transient or attention.elapsed_s() > heard_s + _MOST_SILENT_S
+                    )
                     if is_over and not self._view.follow:
                         raise SourceError(partition, begin, error.reason) from None
-                    self._schemas.tell()
+                    self._schemas.log_waiting()
                 messages = messages[bisect_left(messages, first + begin, key=_OFFSET) :]
                 if not messages:
                     return
-                attention.look()
-                self._held.add(partition)
+                attention.elapsed_s()
+                self._held_partitions.add(partition)
                 if self._view.follow:
                     yield quiet_chunk(partition, begin, is_silent=True)
                 else:
-                    _pause(_AGAIN_S)
+                    _sleep(_AGAIN_S)
         finally:
-            self._held.discard(partition)
+            self._held_partitions.discard(partition)
 
-    def _reading(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        number, first = self._parsed(partition)
+    def _read_chunks(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        number, first = self._parse_partition_name(partition)
         stride = self._payload.stride
         opened = self._consumer.open(number, first + begin // stride)
         attention = Stopwatch(self._clock)
@@ -244,23 +246,23 @@ class KafkaTopicSource:
         try:
             while True:
                 messages = self._consumer.take(number, opened)
-                now_s = attention.look()
+                now_s = attention.elapsed_s()
                 if self._identity is not None and self._identity.is_another:
                     raise SourceError(partition, begin, _ANOTHER)
                 if messages:
-                    for chunk in self._chunks(partition, first, begin, messages):
+                    for chunk in self._decode_chunks(partition, first, begin, messages):
                         begin = chunk.span.end
                         yield chunk
-                    heard_s = attention.look()
+                    heard_s = attention.elapsed_s()
                 elif opened.is_replaced:
                     # A partition that moves between two workers of a process has two readers for a moment.
-                    _pause(_AGAIN_S)
+                    _sleep(_AGAIN_S)
                     opened = self._consumer.open(number, first + begin // stride)
                 elif opened.is_gone and not opened.messages:
                     if now_s >= again_s:
                         again_s = now_s + _AGAIN_S
                         offset = first + begin // stride
-                        oldest = self._next_left(
+                        oldest = self._resume_offset(
                             partition, offset, now_s - heard_s, opened.cut_off_at
                         )
                         end = (oldest - first) * stride
@@ -270,7 +272,7 @@ class KafkaTopicSource:
                 elif not self._view.follow and opened.is_at_end and not opened.messages:
                     return
                 if self._identity is not None:
-                    self._identity.look()
+                    self._identity.check_topic_id()
                 if messages:
                     continue
                 if self._view.follow:
@@ -291,20 +293,20 @@ class KafkaTopicSource:
         finally:
             self._consumer.close(number, opened)
 
-    def _next_left(
+    def _resume_offset(
         self, partition: str, offset: int, silent_s: float, cut_off_at: int | None
     ) -> int:
         """Return where to resume after the broker reported `offset` as missing. Raises SourceError.
 
         silent_s: Seconds since the last message. cut_off_at: The offset where the log was truncated, if any.
         """
-        number, _ = self._parsed(partition)
-        oldest, end = self._bounds(number)
+        number, _ = self._parse_partition_name(partition)
+        oldest, end = self._offset_bounds(number)
         if cut_off_at is not None and oldest <= offset:
-            self._outlast(partition, offset, min(end, cut_off_at), is_same=True)
+            self._handle_truncation(partition, offset, min(end, cut_off_at), is_same=True)
         elif offset > end and silent_s > _SETTLED_S:
             is_same = self._identity is not None and self._identity.is_known
-            self._outlast(partition, offset, end, is_same=is_same)
+            self._handle_truncation(partition, offset, end, is_same=is_same)
         lost = oldest - offset
         if lost <= 0:
             return offset
@@ -318,7 +320,7 @@ class KafkaTopicSource:
         logger.warning("%s: skipping %d messages that were deleted unread", partition, lost)
         return oldest
 
-    def _outlast(self, partition: str, offset: int, end: int, *, is_same: bool) -> None:
+    def _handle_truncation(self, partition: str, offset: int, end: int, *, is_same: bool) -> None:
         """Raise, or warn if skip_lost is set, because a Kafka partition now ends before the read offset.
 
         is_same: Whether the topic is known to be the same one, and not a recreated topic with the same name.
@@ -341,15 +343,15 @@ class KafkaTopicSource:
                 offset,
                 f"{lost}. Set source.on_lost: skip to skip those new messages, or rename the job",
             )
-        if (partition, offset) not in self._cut_off:
-            self._cut_off.add((partition, offset))
+        if (partition, offset) not in self._truncated:
+            self._truncated.add((partition, offset))
             logger.warning("%s: %s and are skipped", partition, lost)
 
-    def _find(self, begin: Literal["beginning", "end"], timeout_s: float) -> None:
-        with self._naming:
+    def _discover_partitions(self, begin: Literal["beginning", "end"], timeout_s: float) -> None:
+        with self._names_lock:
             try:
                 numbers = self._consumer.partitions(timeout_s)
-            except library().KafkaException as error:
+            except import_kafka().KafkaException as error:
                 reason = self._consumer.newest_error or error.args[0].str()
                 raise SourceError(
                     self._topic.topic,
@@ -361,26 +363,26 @@ class KafkaTopicSource:
                 raise SourceError(
                     self._topic.topic, 0, f"there is no such topic at {self._topic.servers}"
                 )
-            for number in self._select(numbers):
+            for number in self._select_partitions(numbers):
                 if number not in self._names:
-                    first = self._bounds(number)[0 if begin == "beginning" else 1]
+                    first = self._offset_bounds(number)[0 if begin == "beginning" else 1]
                     suffix = f"+{first}" if first else ""
                     self._names[number] = f"{self._topic.topic}/{number}{suffix}"
 
-    def _select(self, numbers: Sequence[int]) -> Sequence[int]:
+    def _select_partitions(self, numbers: Sequence[int]) -> Sequence[int]:
         return numbers
 
-    def _bounds(self, number: int) -> tuple[int, int]:
+    def _offset_bounds(self, number: int) -> tuple[int, int]:
         try:
-            return self._consumer.bounds(number, _CALL_TIMEOUT_S)
-        except library().KafkaException as error:
+            return self._consumer.offset_range(number, _CALL_TIMEOUT_S)
+        except import_kafka().KafkaException as error:
             raise SourceError(
                 f"{self._topic.topic}/{number}",
                 0,
                 f"the broker does not respond: {error.args[0].str()}",
             ) from error
 
-    def _parsed(self, partition: str) -> tuple[int, int]:
+    def _parse_partition_name(self, partition: str) -> tuple[int, int]:
         found = _PARTITION.fullmatch(partition)
         if found is None:
             raise SourceError(
@@ -389,5 +391,5 @@ class KafkaTopicSource:
         return int(found["number"]), int(found["first"] or 0)
 
 
-def _pause(seconds: float) -> None:
+def _sleep(seconds: float) -> None:
     threading.Event().wait(seconds)

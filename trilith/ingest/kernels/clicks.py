@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.jit.decorators import called_with, inlined, kernel
-from trilith.ingest.kernels.draws import mixed, normal, uniform, zipf_rank
+from trilith.base.jit.decorators import inlined, kernel, with_signature
+from trilith.ingest.kernels.draws import hash_normal, hash_uniform, salted_hash, zipf_rank
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -30,9 +30,9 @@ MAX_LISTED = 3
 
 
 @inlined
-def _occupant(seed: np.uint64, salt: int, slot: Whole, age: float, u: float) -> np.int64:
+def _id_at_rank(seed: np.uint64, salt: int, slot: Whole, age: float, u: float) -> np.int64:
     """Return the ID at a given popularity rank and time in synthetic data, where new IDs replace old ones."""
-    generation = age + uniform(mixed(mixed(seed, salt), slot))
+    generation = age + hash_uniform(salted_hash(salted_hash(seed, salt), slot))
     whole = np.int64(generation)
     faded = (generation - whole - (1.0 - _FADE)) / _FADE
     if u < faded:
@@ -41,13 +41,13 @@ def _occupant(seed: np.uint64, salt: int, slot: Whole, age: float, u: float) -> 
 
 
 @inlined
-def _level(bits: np.uint64, n: Whole) -> np.int64:
+def _draw_category(bits: np.uint64, n: Whole) -> np.int64:
     """Draw a category in [0, n), where lower numbers are more frequent."""
-    u = uniform(bits)
+    u = hash_uniform(bits)
     return np.int64(u * u * n)
 
 
-@called_with(matrices="integers reals noise")
+@with_signature(matrices="integers reals noise")
 @kernel
 def make_clicks(
     seed: np.uint64,
@@ -75,7 +75,7 @@ def make_clicks(
     population: float64[7]: users, user exponent, user lifetime (s), items, item exponent, item lifetime (s),
         and growth of both per record. effects: float64[11], in the order of ClickEffects. levels: int64[4]:
         segments, devices, categories, tags. integers: int64[7, n]: time, user, item, segment, device,
-        category, position. reals: float32[2, n]: age, price. tags, interests: int64[3 n]. *_offsets: int32[n
+        category, position. reals: float32[2, n]: age, price. tags, interests: int64[3 n]. *_stage_offsets: int32[n
         + 1]. noise: int64[k, n]. truth: float64[n]. malformed: bool[n].
     """
     n_tags = 0
@@ -87,39 +87,51 @@ def make_clicks(
         index = first + j * stride
         event_ts_us = start_us + np.int64(index * us_per_record)
         elapsed_s = index * us_per_record * 1e-6
-        key = mixed(seed, index)
+        key = salted_hash(seed, index)
         growth = 1.0 + population[6] * index
 
-        slot = zipf_rank(uniform(mixed(key, _USER)), population[0] * growth, population[1])
-        user = _occupant(
-            seed, _USER_SLOT, slot, elapsed_s / population[2], uniform(mixed(key, _USER_FADE))
+        slot = zipf_rank(
+            hash_uniform(salted_hash(key, _USER)), population[0] * growth, population[1]
         )
-        slot = zipf_rank(uniform(mixed(key, _ITEM)), population[3] * growth, population[4])
-        item = _occupant(
-            seed, _ITEM_SLOT, slot, elapsed_s / population[5], uniform(mixed(key, _ITEM_FADE))
+        user = _id_at_rank(
+            seed,
+            _USER_SLOT,
+            slot,
+            elapsed_s / population[2],
+            hash_uniform(salted_hash(key, _USER_FADE)),
         )
-        user_key = mixed(mixed(seed, _USER_SLOT), user)
-        item_key = mixed(mixed(seed, _ITEM_SLOT), item)
-        segment = _level(mixed(user_key, _KIND), levels[0])
-        device = _level(mixed(user_key, _EXTRA), levels[1])
-        category = _level(mixed(item_key, _KIND), levels[2])
-        position = _level(mixed(key, _POSITION), 5)
-        age = 38.0 + 12.0 * normal(mixed(user_key, _NUMBER))
-        log_price = 2.0 + 0.8 * normal(mixed(item_key, _NUMBER))
+        slot = zipf_rank(
+            hash_uniform(salted_hash(key, _ITEM)), population[3] * growth, population[4]
+        )
+        item = _id_at_rank(
+            seed,
+            _ITEM_SLOT,
+            slot,
+            elapsed_s / population[5],
+            hash_uniform(salted_hash(key, _ITEM_FADE)),
+        )
+        user_key = salted_hash(salted_hash(seed, _USER_SLOT), user)
+        item_key = salted_hash(salted_hash(seed, _ITEM_SLOT), item)
+        segment = _draw_category(salted_hash(user_key, _KIND), levels[0])
+        device = _draw_category(salted_hash(user_key, _EXTRA), levels[1])
+        category = _draw_category(salted_hash(item_key, _KIND), levels[2])
+        position = _draw_category(salted_hash(key, _POSITION), 5)
+        age = 38.0 + 12.0 * hash_normal(salted_hash(user_key, _NUMBER))
+        log_price = 2.0 + 0.8 * hash_normal(salted_hash(item_key, _NUMBER))
 
         tag_effect = 0.0
-        count = 1 + np.int64(mixed(item_key, _COUNT) % np.uint64(MAX_LISTED))
+        count = 1 + np.int64(salted_hash(item_key, _COUNT) % np.uint64(MAX_LISTED))
         for k in range(count):
-            tag = _level(mixed(item_key, _LISTED + 100 * (k + 1)), levels[3])
+            tag = _draw_category(salted_hash(item_key, _LISTED + 100 * (k + 1)), levels[3])
             tags[n_tags] = tag
             n_tags += 1
-            tag_effect += normal(mixed(mixed(seed, _TAG_EFFECT), tag))
+            tag_effect += hash_normal(salted_hash(salted_hash(seed, _TAG_EFFECT), tag))
         tag_offsets[j + 1] = n_tags
 
         matched = 0.0
-        count_interests = 1 + np.int64(mixed(user_key, _COUNT) % np.uint64(MAX_LISTED))
+        count_interests = 1 + np.int64(salted_hash(user_key, _COUNT) % np.uint64(MAX_LISTED))
         for k in range(count_interests):
-            interest = _level(mixed(user_key, _LISTED + 100 * (k + 1)), levels[2])
+            interest = _draw_category(salted_hash(user_key, _LISTED + 100 * (k + 1)), levels[2])
             interests[n_interests] = interest
             n_interests += 1
             if interest == category:
@@ -127,20 +139,20 @@ def make_clicks(
         interest_offsets[j + 1] = n_interests
 
         hour = (event_ts_us // 3_600_000_000) % 24
-        phase = uniform(mixed(item_key, _PHASE))
-        pair = mixed(mixed(seed, _PAIR_EFFECT), segment * levels[2] + category)
+        phase = hash_uniform(salted_hash(item_key, _PHASE))
+        pair = salted_hash(salted_hash(seed, _PAIR_EFFECT), segment * levels[2] + category)
         logit = (
             effects[0]
-            + effects[1] * normal(mixed(user_key, _EFFECT))
-            + effects[2] * normal(mixed(item_key, _EFFECT))
+            + effects[1] * hash_normal(salted_hash(user_key, _EFFECT))
+            + effects[2] * hash_normal(salted_hash(item_key, _EFFECT))
             + effects[3] * math.sin(two_pi * (elapsed_s / effects[10] + phase))
-            + effects[4] * normal(mixed(mixed(seed, _SEGMENT_EFFECT), segment))
-            + effects[4] * normal(mixed(mixed(seed, _DEVICE_EFFECT), device))
-            + effects[4] * normal(mixed(mixed(seed, _CATEGORY_EFFECT), category))
+            + effects[4] * hash_normal(salted_hash(salted_hash(seed, _SEGMENT_EFFECT), segment))
+            + effects[4] * hash_normal(salted_hash(salted_hash(seed, _DEVICE_EFFECT), device))
+            + effects[4] * hash_normal(salted_hash(salted_hash(seed, _CATEGORY_EFFECT), category))
             + effects[5] * tag_effect / count
             + effects[6] * (2.0 - position)
             + effects[7] * math.sin(two_pi * (hour - 15.0) / 24.0)
-            + effects[8] * (normal(pair) + matched)
+            + effects[8] * (hash_normal(pair) + matched)
             - effects[9] * ((log_price - 2.0) + (age - 38.0) / 24.0)
         )
         probability = 1.0 / (1.0 + math.exp(-logit))
@@ -155,13 +167,13 @@ def make_clicks(
         reals[0, j] = age
         reals[1, j] = math.exp(log_price)
         for k in range(len(noise)):
-            noise[k, j] = np.int64(mixed(mixed(key, _NOISE), k) % np.uint64(1000))
-        clicks[j] = uniform(mixed(key, _CLICK)) < probability
+            noise[k, j] = np.int64(salted_hash(salted_hash(key, _NOISE), k) % np.uint64(1000))
+        clicks[j] = hash_uniform(salted_hash(key, _CLICK)) < probability
         truth[j] = probability
-        malformed[j] = uniform(mixed(key, _MALFORMED)) < malformed_share
+        malformed[j] = hash_uniform(salted_hash(key, _MALFORMED)) < malformed_share
 
 
-@called_with(matrices="categories numbers")
+@with_signature(matrices="categories numbers")
 @kernel
 def make_wide_clicks(
     seed: np.uint64,
@@ -186,19 +198,19 @@ def make_wide_clicks(
     n_categories = len(cardinalities)
     per_field = scale / math.sqrt(n_categories + len(numbers))
     for j in range(len(clicks)):
-        key = mixed(seed, first + j * stride)
+        key = salted_hash(seed, first + j * stride)
         logit = bias
         for f in range(n_categories):
-            rank = zipf_rank(uniform(mixed(key, _FIELD + f)), cardinalities[f], exponent)
+            rank = zipf_rank(hash_uniform(salted_hash(key, _FIELD + f)), cardinalities[f], exponent)
             categories[f, j] = rank
-            logit += per_field * normal(mixed(mixed(seed, _FIELD + f), rank))
+            logit += per_field * hash_normal(salted_hash(salted_hash(seed, _FIELD + f), rank))
         for f in range(len(numbers)):
             salt = _FIELD + n_categories + f
-            z = normal(mixed(key, salt))
+            z = hash_normal(salted_hash(key, salt))
             numbers[f, j] = math.floor(math.exp(1.0 + 1.2 * z))
-            sign = 1.0 if mixed(mixed(seed, salt), 0) & np.uint64(1) else -1.0
+            sign = 1.0 if salted_hash(salted_hash(seed, salt), 0) & np.uint64(1) else -1.0
             logit += per_field * sign * z
         probability = 1.0 / (1.0 + math.exp(-logit))
-        clicks[j] = uniform(mixed(key, _CLICK)) < probability
+        clicks[j] = hash_uniform(salted_hash(key, _CLICK)) < probability
         truth[j] = probability
-        malformed[j] = uniform(mixed(key, _MALFORMED)) < malformed_share
+        malformed[j] = hash_uniform(salted_hash(key, _MALFORMED)) < malformed_share

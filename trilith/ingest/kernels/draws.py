@@ -19,7 +19,7 @@ _MULTIPLIER_2 = np.uint64(0x94D049BB133111EB)
 
 
 @inlined
-def mixed(key: np.uint64, salt: Whole) -> np.uint64:
+def salted_hash(key: np.uint64, salt: Whole) -> np.uint64:
     """Return a 64-bit hash of (key, salt)."""
     z = key + _WEYL * (np.uint64(salt) + np.uint64(1))
     z = (z ^ (z >> np.uint64(30))) * _MULTIPLIER_1
@@ -28,13 +28,13 @@ def mixed(key: np.uint64, salt: Whole) -> np.uint64:
 
 
 @inlined
-def uniform(bits: np.uint64) -> float:
+def hash_uniform(bits: np.uint64) -> float:
     """Convert the high 53 bits of a hash to a uniform float64 in [0, 1)."""
     return np.float64(bits >> np.uint64(11)) * (1.0 / 9007199254740992.0)
 
 
 @inlined
-def normal(bits: np.uint64) -> float:
+def hash_normal(bits: np.uint64) -> float:
     """Convert a hash to a roughly standard normal value within +-3.5 (a sum of four 16-bit uniforms)."""
     low = np.uint64(0xFFFF)
     total = (

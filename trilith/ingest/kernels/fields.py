@@ -7,7 +7,7 @@ from llvmlite import ir
 from numba.core import types
 
 from trilith.base.arrays import I32, I64, U8, U64, Int
-from trilith.base.jit.decorators import called_with, kernel
+from trilith.base.jit.decorators import kernel, with_signature
 from trilith.model.kernels.fids import fid_of_text
 from trilith.ps.kernels.intrinsics import address_of, intrinsic, load, lowest_bit, store
 
@@ -18,7 +18,7 @@ _BLOCK = 256
 
 
 @intrinsic
-def _match(typingctx: Any, text: Any, index: Any, byte: Any) -> Any:  # noqa: ARG001
+def _match_byte_mask(typingctx: Any, text: Any, index: Any, byte: Any) -> Any:  # noqa: ARG001
     """Return a bit mask of the bytes in text[index:index + LANES] that equal `byte`."""
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -32,9 +32,9 @@ def _match(typingctx: Any, text: Any, index: Any, byte: Any) -> Any:  # noqa: AR
     return types.int64(text, types.int64, types.uint8), codegen
 
 
-@called_with(read_only="text")
+@with_signature(read_only="text")
 @kernel
-def find_ends(text: U8, delimiter: Int, out: I32) -> Int:
+def find_field_ends(text: U8, delimiter: Int, out: I32) -> Int:
     """Write the positions of delimiters and newlines to `out`. Return their number, or -1 without LANES to spare."""
     count, sign, newline = np.int64(0), np.uint8(delimiter), np.uint8(10)
     for begin in range(0, len(text), LANES):
@@ -42,7 +42,7 @@ def find_ends(text: U8, delimiter: Int, out: I32) -> Int:
             return -1
         mask = np.int64(0)
         if begin + LANES <= len(text):
-            mask = _match(text, begin, sign) | _match(text, begin, newline)
+            mask = _match_byte_mask(text, begin, sign) | _match_byte_mask(text, begin, newline)
         else:
             for at in range(begin, len(text)):
                 mask |= np.int64((text[at] == sign) | (text[at] == newline)) << (at - begin)
@@ -52,14 +52,14 @@ def find_ends(text: U8, delimiter: Int, out: I32) -> Int:
     return count
 
 
-@called_with(matrices="before ends out", read_only="text")
+@with_signature(matrices="before ends out", read_only="text")
 @kernel
-def identify_fields(
+def compute_field_ids(
     text: U8, before: I32, ends: I32, ids: I64, missing: np.uint64, aliases: U64, out: U64
 ) -> bool:
     """Write the identities of the fields at the positions `ids` to `out` (uint64[len(ids), n]).
 
-    before, ends: int32[n, fields], the bytes around each value. Returns False if fids_of_texts() would flag one.
+    before, ends: int32[n, fields], the bytes around each value. Returns False if texts_to_fids() would flag one.
     """
     n, fields = ends.shape
     for first in range(0, n, _BLOCK):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import F64, I32, I64, U8, U64, Int
-from trilith.base.jit.decorators import called_with, inlined, kernel
+from trilith.base.jit.decorators import inlined, kernel, with_signature
 
 # Entries that share one lower bound of their due times.
 BLOCK_BITS = 12
@@ -17,9 +17,9 @@ NEVER = np.int64(np.iinfo(np.int64).max)
 FIRST, LAST, LARGEST = 0, 1, 2
 
 
-@called_with(matrices="keys")
+@with_signature(matrices="keys")
 @kernel
-def entries_of(slots: I32, low: U64, high: U64, used: Int, keys: U64, out: I32) -> np.int64:
+def ensure_entries(slots: I32, low: U64, high: U64, used: Int, keys: U64, out: I32) -> np.int64:
     """Look up or add each join key, write its entry number to `out` (int32[n]), and return the entry count.
 
     slots: int32[2^k], a hash table that never fills up; -1 means empty. low, high: The two halves of each
@@ -46,7 +46,7 @@ def entries_of(slots: I32, low: U64, high: U64, used: Int, keys: U64, out: I32) 
 
 
 @kernel
-def link(heads: I32, following: I32, owners: I32, begin: Int, end: Int) -> None:
+def link_actions(heads: I32, following: I32, owners: I32, begin: Int, end: Int) -> None:
     """Prepend the user actions [begin, end) to the linked lists of their join entries (one per join key).
 
     heads: Each entry's newest action, or -1. following: Each action's next older action, or -1.
@@ -116,7 +116,7 @@ def _is_repeat(action: Int, following: I32, labels: U8, values: F64, times_us: I
     return False
 
 
-@called_with(matrices="out_values out_delays_us")
+@with_signature(matrices="out_values out_delays_us")
 @kernel
 def choose_actions(
     entries: I32,

@@ -14,8 +14,8 @@ from trilith.ingest.log.records import encode_records, encode_schema
 from trilith.ingest.log.segment import (
     INDEXED_BYTES,
     NEW_SUFFIX,
-    encode_start,
-    index_entry,
+    encode_index_entry,
+    encode_segment_header,
     segment_at,
 )
 
@@ -50,11 +50,11 @@ class ActiveSegment:
         self._indexed_at = indexed_at
         # The position of each schema. Comparing with the latest schema is faster than a lookup.
         self._schemas: dict[pa.Schema, int] = {}
-        self._latest: tuple[pa.Schema, int] | None = None
+        self._latest_schema: tuple[pa.Schema, int] | None = None
         self._has_torn_tail = False
 
     @classmethod
-    def begin(
+    def create(
         cls,
         folder: Path,
         identity: str,
@@ -73,10 +73,10 @@ class ActiveSegment:
         """
         segment = segment_at(folder, offset)
         draft = segment.path.with_suffix(NEW_SUFFIX)
-        start = encode_start(identity, producers, offset, now_us)
+        start = encode_segment_header(identity, producers, offset, now_us)
         fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
         try:
-            _write(fd, start, 0)  # 1
+            _pwrite_all(fd, start, 0)  # 1
             sync_file(fd)  # 2
             segment.index.unlink(missing_ok=True)
             draft.rename(segment.path)  # 3
@@ -95,26 +95,26 @@ class ActiveSegment:
             os.ftruncate(self._fd, self.position)
             self._has_torn_tail = False
         try:
-            return self._append(parts, offset, now_us)
+            return self._append_frames(parts, offset, now_us)
         except BaseException:
-            self.take_back(self.position)
+            self.truncate(self.position)
             raise
 
-    def _append(self, parts: Sequence[Merged], offset: int, now_us: int) -> int:
+    def _append_frames(self, parts: Sequence[Merged], offset: int, now_us: int) -> int:
         frames: list[bytes] = []
         at, entry = self.position, b""
         for records, notes in parts:
-            schema_at = self._schema_at(records.schema)
+            schema_at = self._schema_position(records.schema)
             if schema_at is None:
                 schema_at = at
                 self._schemas[records.schema] = at
                 body = encode_schema(records.schema)
-                frames.append(self._frame(FrameKind.SCHEMA, offset, now_us, body=body))
+                frames.append(self._make_frame(FrameKind.SCHEMA, offset, now_us, body=body))
                 at += len(frames[-1])
-            self._latest = (records.schema, schema_at)
+            self._latest_schema = (records.schema, schema_at)
             if not entry and at - self._indexed_at >= INDEXED_BYTES:
-                entry, self._indexed_at = index_entry(offset, at), at
-            frame = self._frame(
+                entry, self._indexed_at = encode_index_entry(offset, at), at
+            frame = self._make_frame(
                 FrameKind.RECORDS,
                 offset,
                 now_us,
@@ -126,24 +126,24 @@ class ActiveSegment:
             frames.append(frame)
             at += len(frame)
             offset += records.num_rows
-        _write(self._fd, b"".join(frames), self.position)
+        _pwrite_all(self._fd, b"".join(frames), self.position)
         self.position = at
         if entry:
             # The index is only a hint. Readers cope if it is missing or wrong.
             with suppress(OSError):
-                _write(self._index_fd, entry, os.fstat(self._index_fd).st_size)
+                _pwrite_all(self._index_fd, entry, os.fstat(self._index_fd).st_size)
         return offset
 
-    def _schema_at(self, schema: pa.Schema) -> int | None:
-        if self._latest is not None and self._latest[0].equals(schema):
-            return self._latest[1]
+    def _schema_position(self, schema: pa.Schema) -> int | None:
+        if self._latest_schema is not None and self._latest_schema[0].equals(schema):
+            return self._latest_schema[1]
         return self._schemas.get(schema)
 
-    def take_back(self, position: int) -> None:
+    def truncate(self, position: int) -> None:
         """Discard the frames from `position` on. They are not durable, so no reader has seen them."""
         self.position, self._has_torn_tail = position, True
         self._schemas = {schema: at for schema, at in self._schemas.items() if at < position}
-        self._latest = None
+        self._latest_schema = None
         with suppress(OSError):  # on failure, the next write truncates first
             os.ftruncate(self._fd, position)
             self._has_torn_tail = False
@@ -158,7 +158,7 @@ class ActiveSegment:
         os.close(self._fd)
         os.close(self._index_fd)
 
-    def _frame(
+    def _make_frame(
         self,
         kind: FrameKind,
         offset: int,
@@ -181,7 +181,7 @@ class ActiveSegment:
         )
 
 
-def _write(fd: int, data: bytes, position: int) -> None:
+def _pwrite_all(fd: int, data: bytes, position: int) -> None:
     view = memoryview(data)
     while view:
         count = os.pwrite(fd, view, position)

@@ -80,7 +80,7 @@ class Frame:
         return memoryview(pa.decompress(self.stored[_SIZES.size :][:size], original, "zstd"))
 
     @property
-    def end(self) -> int:
+    def end_offset(self) -> int:
         return self.offset + self.records
 
 
@@ -132,20 +132,20 @@ def read_frames(fd: int, file: str, position: int, limit: int) -> Iterator[Frame
         for _ in range(2):
             if position + wanted > begin + len(block):
                 size = max(wanted + HEADER_BYTES, ahead)
-                block = _read(fd, position, min(size, limit - position))
+                block = _pread_exactly(fd, position, min(size, limit - position))
                 begin = position
             if position + wanted > begin + len(block):
                 raise CorruptSegmentError(file, position, "the file ends in the middle of a frame")
-            wanted = _size(block, position - begin, file, position)
-        frame = _decode(block[position - begin : position - begin + wanted], file, position)
+            wanted = _frame_size(block, position - begin, file, position)
+        frame = _decode_frame(block[position - begin : position - begin + wanted], file, position)
         ahead = _BLOCK_BYTES if frame.size < _SMALL_BYTES else HEADER_BYTES
         yield frame
         position += frame.size
 
 
-def next_frame(fd: int, file: str, position: int, limit: int) -> Frame | None:
+def next_valid_frame(fd: int, file: str, position: int, limit: int) -> Frame | None:
     """Return the first valid frame after a corrupt one at `position`, or None."""
-    data = bytes(_read(fd, position, limit - position))
+    data = bytes(_pread_exactly(fd, position, limit - position))
     at = data.find(MAGIC, 1)
     while at >= 0:
         if (position + at) % ALIGNMENT == 0:
@@ -157,7 +157,7 @@ def next_frame(fd: int, file: str, position: int, limit: int) -> Frame | None:
     return None
 
 
-def _size(block: memoryview, at: int, file: str, position: int) -> int:
+def _frame_size(block: memoryview, at: int, file: str, position: int) -> int:
     magic, version, _, _, _, note_bytes, size, *_ = _HEADER.unpack_from(block, at)
     if magic != MAGIC:
         raise CorruptSegmentError(file, position, f"{magic!r} is not the start of a log frame")
@@ -172,7 +172,7 @@ def _size(block: memoryview, at: int, file: str, position: int) -> int:
     return int(size)
 
 
-def _decode(data: memoryview, file: str, position: int) -> Frame:
+def _decode_frame(data: memoryview, file: str, position: int) -> Frame:
     header, content = data[: _HEADER.size], data[HEADER_BYTES:]
     (said,) = _CHECKSUM.unpack_from(data, _HEADER.size)
     if _checksum(header, content) != said:
@@ -199,7 +199,7 @@ def _checksum(header: bytes | memoryview, content: bytes | memoryview) -> int:
     return xxhash.xxh3_64_intdigest(content, seed=xxhash.xxh3_64_intdigest(header))
 
 
-def _read(fd: int, position: int, size: int) -> memoryview:
+def _pread_exactly(fd: int, position: int, size: int) -> memoryview:
     buffer: Any = pa.allocate_buffer(size)
     view, read = memoryview(buffer).cast("B"), 0
     while read < size:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class _Turn(Generic[T]):
+class _QueuedWork(Generic[T]):
     """One thread's queued work. `woken` is released when it is done or this thread must run the queue."""
 
     __slots__ = ("has_left", "is_done", "woken", "work")
@@ -41,11 +41,11 @@ class GroupCommitQueue(Generic[T]):
         self._do = do
         self._lock = threading.Lock()
         # The first entry is the leader, which is doing the work or has been woken to do it.
-        self._waiting: deque[_Turn[T]] = deque()
+        self._waiting: deque[_QueuedWork[T]] = deque()
 
-    def take(self, work: T) -> None:
+    def submit(self, work: T) -> None:
         """Queue work, and return once this or another thread has done it."""
-        turn = _Turn(work)
+        turn = _QueuedWork(work)
         with self._lock:
             self._waiting.append(turn)
             is_first = self._waiting[0] is turn
@@ -59,9 +59,9 @@ class GroupCommitQueue(Generic[T]):
                         self._wake_next(0)
                 raise
         if not turn.is_done:
-            self._lead()
+            self._run_next_group()
 
-    def _lead(self) -> None:
+    def _run_next_group(self) -> None:
         with self._lock:
             count = self._gather([turn.work for turn in self._waiting])
             group = [self._waiting[i] for i in range(count)]

@@ -24,8 +24,8 @@ class LogLease:
         """Acquire the lock. Raises LogInUseError, which names the holder, or OSError."""
         self._fd = os.open(folder / _NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         attempts = 0
-        while not _locked(self._fd, fcntl.LOCK_EX):
-            if _locked(self._fd, fcntl.LOCK_SH):
+        while not _try_lock(self._fd, fcntl.LOCK_EX):
+            if _try_lock(self._fd, fcntl.LOCK_SH):
                 # Only readers hold the lock, while they inspect the last writer's tail.
                 fcntl.flock(self._fd, fcntl.LOCK_UN)
             else:
@@ -49,7 +49,7 @@ class LogLease:
             self._fd = -1
 
 
-class NoWriter:
+class WriterExclusionLock:
     """A shared file lock that keeps writers out while a reader inspects a log.
 
     `is_held` is False if a writer already has the log open.
@@ -60,7 +60,7 @@ class NoWriter:
             self._fd = os.open(folder / _NAME, os.O_RDONLY | os.O_CLOEXEC)
         except OSError:  # a copied log may lack the lock file
             self._fd = -1
-        self.is_held = self._fd < 0 or _locked(self._fd, fcntl.LOCK_SH)
+        self.is_held = self._fd < 0 or _try_lock(self._fd, fcntl.LOCK_SH)
 
     def __enter__(self) -> Self:
         return self
@@ -70,7 +70,7 @@ class NoWriter:
             os.close(self._fd)
 
 
-def _locked(fd: int, kind: int) -> bool:
+def _try_lock(fd: int, kind: int) -> bool:
     try:
         fcntl.flock(fd, kind | fcntl.LOCK_NB)
     except BlockingIOError:

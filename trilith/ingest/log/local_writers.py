@@ -15,29 +15,29 @@ _waiting: dict[str, set[threading.Event]] = {}
 os.register_at_fork(after_in_child=_waiting.clear)
 
 
-def opened(identity: str) -> None:
-    """Record that this process writes a log, and will call wake() whenever records become readable."""
+def register_writer(identity: str) -> None:
+    """Record that this process writes a log, and will call wake_readers() whenever records become readable."""
     _waiting.setdefault(identity, set())
 
 
-def closed(identity: str) -> None:
+def unregister_writer(identity: str) -> None:
     """Record that this process no longer writes a log."""
     _waiting.pop(identity, None)
 
 
-def is_open(identity: str) -> bool:
+def has_local_writer(identity: str) -> bool:
     """Return whether this process writes a log."""
     return identity in _waiting
 
 
-def wake(identity: str) -> None:
+def wake_readers(identity: str) -> None:
     """Wake the readers that wait for a log."""
     for event in tuple(_waiting.get(identity, ())):
         event.set()
 
 
 @contextmanager
-def listening(identities: Iterable[str]) -> Iterator[threading.Event | None]:
+def subscribe_to_appends(identities: Iterable[str]) -> Iterator[threading.Event | None]:
     """Provide an event that is set when one of the logs grows, or None unless this process writes them all."""
     found = [_waiting.get(identity) for identity in identities]
     logs = [readers for readers in found if readers is not None]

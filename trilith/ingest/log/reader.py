@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from trilith.base.contexts import Closing
+from trilith.base.contexts import CloseOnExit
 from trilith.base.system import sync_file
-from trilith.ingest.arrow import one_batch
+from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import CorruptSegmentError, RecordsGoneError
-from trilith.ingest.log.frame import FrameKind, next_frame, read_frames
-from trilith.ingest.log.lease import NoWriter
+from trilith.ingest.log.frame import FrameKind, next_valid_frame, read_frames
+from trilith.ingest.log.lease import WriterExclusionLock
 from trilith.ingest.log.records import decode_records, decode_schema
 from trilith.ingest.log.recovery import read_tail
-from trilith.ingest.log.segment import position_near, read_start, segments
+from trilith.ingest.log.segment import find_indexed_position, list_segments, read_header
 from trilith.ingest.log.watermark import Watermark, WatermarkFile
 
 if TYPE_CHECKING:
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from trilith.ingest.log.segment import Segment
 
 
-def is_log(folder: Path) -> bool:
-    return bool(segments(folder))
+def is_log_folder(folder: Path) -> bool:
+    return bool(list_segments(folder))
 
 
 class LogReader:
@@ -36,68 +36,68 @@ class LogReader:
     def __init__(self, folder: Path) -> None:
         """Open a log. Raises FileNotFoundError if there is none, CorruptSegmentError or OSError."""
         self.folder = folder
-        self.identity = read_start(self._segments()[-1]).identity
-        self._marks: WatermarkFile | None = None
+        self.identity = read_header(self._require_segments()[-1]).identity
+        self._watermark_file: WatermarkFile | None = None
         # A writer that opens a log for the first time sets the watermark last.
-        self._seen = Watermark(0, 0, 0)
+        self._last_watermark = Watermark(0, 0, 0)
 
     @property
-    def first(self) -> int:
+    def first_offset(self) -> int:
         """The offset of the oldest remaining record. Raises OSError."""
-        return self._segments()[0].first
+        return self._require_segments()[0].first
 
     def watermark(self) -> Watermark:
         """Return the log's high watermark, up to which records are durable and may be read. Raises OSError."""
-        if self._marks is None:
+        if self._watermark_file is None:
             try:
-                self._marks = WatermarkFile(self.folder)
+                self._watermark_file = WatermarkFile(self.folder)
             except FileNotFoundError:  # only the segments were copied
-                return self._seen
-        found = self._marks.read()
-        if found is not None and found.end >= self._seen.end:
-            self._seen = found
-        return self._seen
+                return self._last_watermark
+        found = self._watermark_file.read()
+        if found is not None and found.end >= self._last_watermark.end:
+            self._last_watermark = found
+        return self._last_watermark
 
     def writer_heartbeat(self) -> tuple[int, int]:
         """Return the process ID and heartbeat count of the log's writer. Raises OSError."""
         self.watermark()
-        return (0, 0) if self._marks is None else self._marks.writer_heartbeat()
+        return (0, 0) if self._watermark_file is None else self._watermark_file.writer_heartbeat()
 
-    def present_end(self) -> Watermark:
+    def durable_end(self) -> Watermark:
         """Return the end of the event log's durable records, even if the writer has crashed.
 
         A killed writer may leave complete appends that it never made visible. This method syncs and includes
         them, and the next writer keeps them too. Raises CorruptSegmentError or OSError.
         """
-        mark, newest = self.watermark(), self._segments()[-1]
+        mark, newest = self.watermark(), self._require_segments()[-1]
         if mark.segment == newest.first and mark.position == newest.path.stat().st_size:
             return mark
-        with NoWriter(self.folder) as lock:
+        with WriterExclusionLock(self.folder) as lock:
             if not lock.is_held:
                 return self.watermark()
-            newest = self._segments()[-1]
+            newest = self._require_segments()[-1]
             fd = os.open(newest.path, os.O_RDONLY | os.O_CLOEXEC)
             try:
                 tail = read_tail(fd, newest, os.fstat(fd).st_size, self.watermark())
                 sync_file(fd)
             finally:
                 os.close(fd)
-            self._seen = Watermark(newest.first, tail.position, tail.end)
-        return self._seen
+            self._last_watermark = Watermark(newest.first, tail.position, tail.end)
+        return self._last_watermark
 
-    def _segments(self) -> list[Segment]:
-        found = segments(self.folder)
+    def _require_segments(self) -> list[Segment]:
+        found = list_segments(self.folder)
         if not found:
             raise FileNotFoundError(f"{self.folder} holds no log")
         return found
 
     def schemas(self) -> list[pa.Schema]:
         """Return the schemas of the newest non-empty segment. Raises CorruptSegmentError or OSError."""
-        end = self.present_end()
-        for segment in reversed(self._segments()):
+        end = self.durable_end()
+        for segment in reversed(self._require_segments()):
             if segment.first > end.segment:
                 continue
-            with _open(segment) as file:
+            with _open_segment(segment) as file:
                 # Beyond the end, the writer may be in the middle of a frame.
                 limit = end.position if segment.first == end.segment else file.size()
                 found = [
@@ -133,11 +133,11 @@ class LogCursor:
         while self.offset < end.end:
             file = self._file or self._seek()
             is_newest = file.segment.first == end.segment
-            yield from self._in_segment(
+            yield from self._read_from_segment(
                 file, end.position if is_newest else file.size(), max(1, most_rows)
             )
             if self.offset < end.end:
-                first = self._log.first
+                first = self._log.first_offset
                 if first > self.offset:
                     raise RecordsGoneError(str(self._log.folder), self.offset, first)
                 if is_newest or self._next_segment(file.segment) != self.offset:
@@ -148,28 +148,28 @@ class LogCursor:
                     )
                 self.close()
 
-    def _in_segment(
+    def _read_from_segment(
         self, file: _SegmentFile, limit: int, most_rows: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         held: list[pa.RecordBatch] = []
         begin, schema_at, failure = self.offset, 0, None
         try:
             for frame in file.frames(self._position, limit):
-                if frame.kind == FrameKind.RECORDS and frame.end > self.offset:
+                if frame.kind == FrameKind.RECORDS and frame.end_offset > self.offset:
                     is_other = frame.schema_at != schema_at
-                    if held and (is_other or frame.end - begin > most_rows):
-                        yield begin, _joined(held)
+                    if held and (is_other or frame.end_offset - begin > most_rows):
+                        yield begin, _combine_batches(held)
                         held, begin = [], self.offset
                     schema_at = frame.schema_at
                     held.append(self._next_records(file, frame))
                     if self.written is not None:
-                        self.written.append((frame.end, frame.written_us))
+                        self.written.append((frame.end_offset, frame.written_us))
                 self._position = frame.position + frame.size
-                self.offset = max(self.offset, frame.end)
+                self.offset = max(self.offset, frame.end_offset)
         except (CorruptSegmentError, OSError) as error:
             failure = error
         if held:
-            yield begin, _joined(held)
+            yield begin, _combine_batches(held)
         if failure is not None:
             raise failure
 
@@ -181,22 +181,22 @@ class LogCursor:
                 frame.position,
                 f"{-skipped} records before this point are missing from the event log",
             )
-        records = file.records(frame)
+        records = file.decode_records(frame)
         return records.slice(skipped) if skipped else records
 
     def skip_lost(self) -> int:
         """Skip to the next readable record after an error in batches(). Return the number of lost records."""
-        before, first = self.offset, self._log.first
+        before, first = self.offset, self._log.first_offset
         if self.offset < first:
             self.offset = first
         elif self._file is not None:
             file = self._file
-            frame = next_frame(file.fd, str(file.segment.path), self._position, file.size())
+            frame = next_valid_frame(file.fd, str(file.segment.path), self._position, file.size())
             while frame is not None and (
                 frame.kind != FrameKind.RECORDS or not file.can_read(frame)
             ):
                 last = frame.position + frame.size - 1
-                frame = next_frame(file.fd, str(file.segment.path), last, file.size())
+                frame = next_valid_frame(file.fd, str(file.segment.path), last, file.size())
             if frame is not None:
                 self._position, self.offset = frame.position, max(frame.offset, self.offset)
                 return self.offset - before
@@ -211,23 +211,25 @@ class LogCursor:
             self._file = None
 
     def _seek(self) -> _SegmentFile:
-        known = segments(self._log.folder)
+        known = list_segments(self._log.folder)
         holding = [segment for segment in known if segment.first <= self.offset]
         if not holding:
             first = known[0].first if known else self.offset
             raise RecordsGoneError(str(self._log.folder), self.offset, first)
-        file = self._file = _open(holding[-1])
-        offset, self._position = position_near(holding[-1], self.offset)
-        if self._position and not file.begins(offset, self._position):
+        file = self._file = _open_segment(holding[-1])
+        offset, self._position = find_indexed_position(holding[-1], self.offset)
+        if self._position and not file.has_record_at(offset, self._position):
             self._position = 0
         return file
 
     def _next_segment(self, segment: Segment) -> int | None:
-        later = [other.first for other in segments(self._log.folder) if other.first > segment.first]
+        later = [
+            other.first for other in list_segments(self._log.folder) if other.first > segment.first
+        ]
         return min(later, default=None)
 
 
-class _SegmentFile(Closing):
+class _SegmentFile(CloseOnExit):
     def __init__(self, segment: Segment, fd: int) -> None:
         self.segment = segment
         self.fd = fd
@@ -242,7 +244,7 @@ class _SegmentFile(Closing):
     def frames(self, position: int, limit: int) -> Iterator[Frame]:
         return read_frames(self.fd, str(self.segment.path), position, limit)
 
-    def begins(self, offset: int, position: int) -> bool:
+    def has_record_at(self, offset: int, position: int) -> bool:
         """Verify an index entry: check that the data at byte `position` starts with record `offset`."""
         try:
             frame = next(self.frames(position, self.size()), None)
@@ -250,7 +252,7 @@ class _SegmentFile(Closing):
             return False
         return frame is not None and frame.offset == offset
 
-    def records(self, frame: Frame) -> pa.RecordBatch:
+    def decode_records(self, frame: Frame) -> pa.RecordBatch:
         schema = self._schemas.get(frame.schema_at)
         if schema is None:
             found = next(self.frames(frame.schema_at, frame.position), None)
@@ -265,15 +267,15 @@ class _SegmentFile(Closing):
 
     def can_read(self, frame: Frame) -> bool:
         try:
-            self.records(frame)
+            self.decode_records(frame)
         except CorruptSegmentError:
             return False
         return True
 
 
-def _open(segment: Segment) -> _SegmentFile:
+def _open_segment(segment: Segment) -> _SegmentFile:
     return _SegmentFile(segment, os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC))
 
 
-def _joined(held: list[pa.RecordBatch]) -> pa.RecordBatch:
-    return held[0] if len(held) == 1 else one_batch(pa.Table.from_batches(held))
+def _combine_batches(held: list[pa.RecordBatch]) -> pa.RecordBatch:
+    return held[0] if len(held) == 1 else table_to_batch(pa.Table.from_batches(held))

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from trilith.ingest.errors import RecordsError
-from trilith.model.columns.arrow import plain
+from trilith.model.columns.arrow import simplify
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 MOST_COLUMNS = 10_000
 
 
-def storable(records: pa.RecordBatch) -> pa.RecordBatch:
+def to_stored_form(records: pa.RecordBatch) -> pa.RecordBatch:
     """Return the records in their stored form, without metadata and with dictionaries decoded.
 
     Raises RecordsError for missing or duplicate columns, unsupported types, or invalid data such as a string
@@ -35,7 +35,7 @@ def storable(records: pa.RecordBatch) -> pa.RecordBatch:
     for name, column in zip(names, records.columns, strict=True):
         try:
             column.validate(full=True)
-            columns.append(plain(column) if _needs_dictionary(column.type) else column)
+            columns.append(simplify(column) if _needs_dictionary(column.type) else column)
         except (pa.ArrowException, ValueError, TypeError) as error:
             raise RecordsError(
                 f"column {name!r} ({column.type}) cannot be stored: {error}"
@@ -78,7 +78,7 @@ def decode_schema(body: memoryview) -> pa.Schema:
     return pa.ipc.read_schema(pa.py_buffer(body))
 
 
-def filled_nulls(records: pa.RecordBatch, like: pa.Schema) -> pa.RecordBatch | None:
+def cast_null_columns(records: pa.RecordBatch, like: pa.Schema) -> pa.RecordBatch | None:
     """Cast all-null columns to their types in the schema `like`. Return None if the schemas differ otherwise."""
     if records.schema == like:
         return records

@@ -9,8 +9,13 @@ from typing import TYPE_CHECKING
 import msgpack
 
 from trilith.ingest.errors import CorruptSegmentError, NewerSegmentError
-from trilith.ingest.log.frame import FrameKind, next_frame, read_frames
-from trilith.ingest.log.segment import INDEXED_BYTES, Producer, index_entry, start_of
+from trilith.ingest.log.frame import FrameKind, next_valid_frame, read_frames
+from trilith.ingest.log.segment import (
+    INDEXED_BYTES,
+    Producer,
+    decode_segment_header,
+    encode_index_entry,
+)
 
 if TYPE_CHECKING:
     from trilith.ingest.log.frame import Frame
@@ -51,7 +56,7 @@ def read_tail(fd: int, segment: Segment, size: int, mark: Watermark | None) -> T
     while at < size:
         try:
             for frame in read_frames(fd, file, at, size):
-                _take(tail, frame)
+                _apply_frame(tail, frame)
             break
         except NewerSegmentError:
             raise
@@ -61,7 +66,7 @@ def read_tail(fd: int, segment: Segment, size: int, mark: Watermark | None) -> T
             at = error.position
             if at >= durable and not _was_durable(fd, file, at, size):
                 break
-            following = next_frame(fd, file, at, size)
+            following = next_valid_frame(fd, file, at, size)
             before, tail.is_damaged = tail.end, True
             if following is None:
                 # With no later frame, only the watermark shows that it was durable.
@@ -81,24 +86,24 @@ def read_tail(fd: int, segment: Segment, size: int, mark: Watermark | None) -> T
 
 
 def _was_durable(fd: int, file: str, position: int, size: int) -> bool:
-    frame = next_frame(fd, file, position, size)
+    frame = next_valid_frame(fd, file, position, size)
     while frame is not None:
         if frame.durable > position:
             return True
-        frame = next_frame(fd, file, frame.position + frame.size - 1, size)
+        frame = next_valid_frame(fd, file, frame.position + frame.size - 1, size)
     return False
 
 
-def _take(tail: Tail, frame: Frame) -> None:
+def _apply_frame(tail: Tail, frame: Frame) -> None:
     if frame.kind == FrameKind.START:
-        start = start_of(frame)
+        start = decode_segment_header(frame)
         tail.identity = start.identity
         tail.producers.update(start.producers)
     elif frame.kind == FrameKind.RECORDS:
         for name, sequence in msgpack.unpackb(frame.note):
             tail.producers[name] = Producer(sequence, frame.written_us)
         if frame.position - tail.indexed_at >= INDEXED_BYTES:
-            tail.index += index_entry(frame.offset, frame.position)
+            tail.index += encode_index_entry(frame.offset, frame.position)
             tail.indexed_at = frame.position
-        tail.end = frame.end
+        tail.end = frame.end_offset
     tail.position = frame.position + frame.size

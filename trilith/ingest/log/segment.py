@@ -54,7 +54,7 @@ class Producer:
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class SegmentHeader:
     """The header of a log segment file. `identity` is the log's ID, as 12 hex digits."""
 
     identity: str
@@ -68,7 +68,7 @@ def segment_at(folder: Path, first: int) -> Segment:
     return Segment(folder / f"{first:0{_DIGITS}}{SUFFIX}", first)
 
 
-def segments(folder: Path) -> list[Segment]:
+def list_segments(folder: Path) -> list[Segment]:
     """Return a log's segments in order, or an empty list if the folder does not exist."""
     try:
         names = sorted(path.name for path in folder.iterdir())
@@ -83,7 +83,7 @@ def segments(folder: Path) -> list[Segment]:
     ]
 
 
-def encode_start(
+def encode_segment_header(
     identity: str, producers: Mapping[str, Producer], offset: int, written_us: int
 ) -> bytes:
     """Serialize the header of a log segment file."""
@@ -97,7 +97,7 @@ def encode_start(
     )
 
 
-def read_start(segment: Segment) -> Start:
+def read_header(segment: Segment) -> SegmentHeader:
     """Read the first frame of a segment. Raises CorruptSegmentError or OSError."""
     fd = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -106,16 +106,16 @@ def read_start(segment: Segment) -> Start:
         os.close(fd)
     if frame is None or frame.kind != FrameKind.START or frame.offset != segment.first:
         raise CorruptSegmentError(str(segment.path), 0, "the segment header is missing")
-    return start_of(frame)
+    return decode_segment_header(frame)
 
 
-def start_of(frame: Frame) -> Start:
+def decode_segment_header(frame: Frame) -> SegmentHeader:
     identity, known = msgpack.unpackb(frame.note)
     producers = {name: Producer(sequence, seen_us) for name, sequence, seen_us in known}
-    return Start(identity, producers, frame.written_us, frame.size)
+    return SegmentHeader(identity, producers, frame.written_us, frame.size)
 
 
-def position_near(segment: Segment, offset: int) -> tuple[int, int]:
+def find_indexed_position(segment: Segment, offset: int) -> tuple[int, int]:
     """Return the record offset and byte position of the last index entry at or before `offset`.
 
     Returns the start of the segment if the index is missing or invalid.
@@ -132,5 +132,5 @@ def position_near(segment: Segment, offset: int) -> tuple[int, int]:
     return at, position
 
 
-def index_entry(offset: int, position: int) -> bytes:
+def encode_index_entry(offset: int, position: int) -> bytes:
     return np.array([offset, position], _ENTRY).tobytes()

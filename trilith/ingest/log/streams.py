@@ -7,10 +7,10 @@ import re
 import threading
 from typing import TYPE_CHECKING
 
-from trilith.base.contexts import Closing
+from trilith.base.contexts import CloseOnExit
 from trilith.ingest.errors import CorruptSegmentError, SinkError, StreamNameError
 from trilith.ingest.log.reader import LogReader
-from trilith.ingest.log.segment import segments
+from trilith.ingest.log.segment import list_segments
 from trilith.ingest.log.writer import LogWriter
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class LogSink:
         self._log.append(records, self._producer, sequence)
 
 
-class LogStreams(Closing):
+class LogStreams(CloseOnExit):
     """The writers of a folder's streams, opened on demand and kept open. Thread-safe."""
 
     def __init__(self, folder: Path, clock: Clock, settings: LogSettings | None = None) -> None:
@@ -58,8 +58,8 @@ class LogStreams(Closing):
         self.folder = folder
         self._clock = clock
         self._settings = settings
-        self._opening = threading.Lock()
-        self._open: dict[str, LogWriter] = {}
+        self._open_lock = threading.Lock()
+        self._writers: dict[str, LogWriter] = {}
         self._is_closed = False
 
     def names(self) -> list[str]:
@@ -68,7 +68,9 @@ class LogStreams(Closing):
             return []
         folders = sorted(self.folder.iterdir())
         return [
-            folder.name for folder in folders if is_stream_name(folder.name) and segments(folder)
+            folder.name
+            for folder in folders
+            if is_stream_name(folder.name) and list_segments(folder)
         ]
 
     def stream(self, name: str) -> LogWriter:
@@ -76,30 +78,30 @@ class LogStreams(Closing):
 
         Raises StreamNameError, SinkError if too many are open or after close(), and LogWriter's errors.
         """
-        found = self._open.get(name)
+        found = self._writers.get(name)
         if found is not None:
             return found
         if not is_stream_name(name):
             raise StreamNameError(name)
-        with self._opening:
+        with self._open_lock:
             if self._is_closed:
                 raise SinkError(
                     f"cannot append to the streams in {self.folder}, because their writer has been closed"
                 )
-            if name not in self._open:
-                if len(self._open) >= _MOST_OPEN:
+            if name not in self._writers:
+                if len(self._writers) >= _MOST_OPEN:
                     raise SinkError(
                         f"cannot open another stream: {_MOST_OPEN} streams are already open. Use fewer "
                         "streams, and put the event type in a column"
                     )
-                self._open[name] = LogWriter(self.folder / name, self._clock, self._settings)
-            return self._open[name]
+                self._writers[name] = LogWriter(self.folder / name, self._clock, self._settings)
+            return self._writers[name]
 
     def sink(self, name: str, producer: str) -> LogSink:
         """Return a LogSink for a stream. Raises as stream() does."""
         return LogSink(self.stream(name), producer)
 
-    def take_up(self) -> None:
+    def reopen_streams(self) -> None:
         """Reopen the streams whose previous writer sent heartbeats, so that the heartbeats resume."""
         for name in self.names():
             try:
@@ -110,17 +112,17 @@ class LogStreams(Closing):
 
     def write_heartbeats(self) -> None:
         """Write a heartbeat to every open stream. Raises LogWriteError."""
-        for log in list(self._open.values()):
+        for log in list(self._writers.values()):
             log.write_heartbeat()
 
-    def remove_old(self) -> None:
+    def apply_retention(self) -> None:
         """Apply retention to every open stream. Raises LogWriteError."""
-        for log in list(self._open.values()):
-            log.remove_old()
+        for log in list(self._writers.values()):
+            log.apply_retention()
 
     def close(self) -> None:
         """Close all streams permanently. Idempotent. See LogWriter.close()."""
-        with self._opening:
+        with self._open_lock:
             self._is_closed = True
-            while self._open:
-                self._open.popitem()[1].close()
+            while self._writers:
+                self._writers.popitem()[1].close()

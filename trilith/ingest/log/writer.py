@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from trilith.base.contexts import Closing
+from trilith.base.contexts import CloseOnExit
 from trilith.base.system import sync_file
-from trilith.ingest.arrow import one_batch
+from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import CorruptSegmentError, LogWriteError, RecordsError, SinkError
 from trilith.ingest.log import local_writers
 from trilith.ingest.log.active_segment import ActiveSegment
 from trilith.ingest.log.frame import MOST_FRAME_BYTES
 from trilith.ingest.log.group_commit import GroupCommitQueue
 from trilith.ingest.log.lease import LogLease
-from trilith.ingest.log.records import filled_nulls, storable
+from trilith.ingest.log.records import cast_null_columns, to_stored_form
 from trilith.ingest.log.recovery import read_tail
 from trilith.ingest.log.retention import FullSegment, Retention, committed_offsets, removable
-from trilith.ingest.log.segment import DRAFTS, Producer, read_start, segment_at, segments
+from trilith.ingest.log.segment import DRAFTS, Producer, list_segments, read_header, segment_at
 from trilith.ingest.log.watermark import Watermark, WatermarkFile
 
 if TYPE_CHECKING:
@@ -77,12 +77,12 @@ class _Append:
 
 
 @dataclass(slots=True, eq=False)
-class _Chore:
+class _ExclusiveTask:
     do: Callable[[], None]
     error: SinkError | None = None
 
 
-class LogWriter(Closing):
+class LogWriter(CloseOnExit):
     """The single writer of a log. Thread-safe.
 
     The first waiting thread writes the appends of all waiting threads, and syncs once for all of them.
@@ -102,10 +102,12 @@ class LogWriter(Closing):
         self.folder = folder
         self._clock = clock
         self._settings = settings or LogSettings()
-        self._turns: GroupCommitQueue[_Append | _Chore] = GroupCommitQueue(_group_size, self._do)
+        self._commit_queue: GroupCommitQueue[_Append | _ExclusiveTask] = GroupCommitQueue(
+            _group_size, self._run_group
+        )
         self._is_closed = False
         self._producers: dict[str, Producer] = {}
-        self._end = self._signs = 0
+        self._end = self._heartbeat_count = 0
         self._rejected_until_s = 0.0
         try:
             folder.mkdir(parents=True, exist_ok=True)
@@ -113,36 +115,40 @@ class LogWriter(Closing):
         except OSError as error:
             raise LogWriteError(str(folder), error) from error
         try:
-            self._mark = WatermarkFile(folder, writable=True)
-            self._mark.write_heartbeat(0)
-            self._active = self._opened()
+            self._watermark_file = WatermarkFile(folder, writable=True)
+            self._watermark_file.write_heartbeat(0)
+            self._active = self._open_active_segment()
             self._publish()  # 4
-            self._mark.sync()
+            self._watermark_file.sync()
         except BaseException as error:
             self._lease.release()
             if isinstance(error, OSError):
                 raise LogWriteError(str(folder), error) from error
             raise
-        local_writers.opened(self.identity)
+        local_writers.register_writer(self.identity)
         self._closing = threading.Event()
-        self._syncing: threading.Thread | None = None
+        self._sync_thread: threading.Thread | None = None
         if self._settings.sync_every_s is not None:
-            self._syncing = threading.Thread(target=self._sync_often, name="log-sync", daemon=True)
-            self._syncing.start()
+            self._sync_thread = threading.Thread(
+                target=self._run_sync_loop, name="log-sync", daemon=True
+            )
+            self._sync_thread.start()
 
-    def _opened(self) -> ActiveSegment:
+    def _open_active_segment(self) -> ActiveSegment:
         for draft in self.folder.glob(DRAFTS):
             draft.unlink()
-        known = segments(self.folder)
-        self._full = [_full(segment, after) for segment, after in pairwise(known)]
+        known = list_segments(self.folder)
+        self._full_segments = [
+            _describe_full_segment(segment, after) for segment, after in pairwise(known)
+        ]
         if not known:
             self.identity = secrets.token_hex(6)
-            return self._begin_segment()
+            return self._create_segment()
         newest = known[-1]
         fd = os.open(newest.path, os.O_RDWR | os.O_CLOEXEC)
         try:
             size = os.fstat(fd).st_size
-            tail = read_tail(fd, newest, size, self._mark.read())
+            tail = read_tail(fd, newest, size, self._watermark_file.read())
             if tail.position < size:
                 logger.info("%s: removed %d torn bytes", newest.path, size - tail.position)
                 os.ftruncate(fd, tail.position)  # 2
@@ -155,11 +161,11 @@ class LogWriter(Closing):
             os.close(fd)
             raise
         os.close(fd)
-        self._full.append(FullSegment(newest.first, self._end, size, self._clock.now_us()))
-        return self._begin_segment()
+        self._full_segments.append(FullSegment(newest.first, self._end, size, self._clock.now_us()))
+        return self._create_segment()
 
     @property
-    def end(self) -> int:
+    def end_offset(self) -> int:
         """The offset after the last durable record."""
         return self._durable_end
 
@@ -181,7 +187,7 @@ class LogWriter(Closing):
             )
         if len(producer) > _MOST_NAME:
             raise RecordsError(f"a producer's name must have at most {_MOST_NAME} characters")
-        records = storable(records)
+        records = to_stored_form(records)
         n_bytes = records.nbytes
         if n_bytes > _MOST_APPEND_BYTES:
             raise RecordsError(
@@ -189,15 +195,15 @@ class LogWriter(Closing):
                 "send smaller batches"
             )
         request = _Append(records, n_bytes, producer, sequence)
-        self._turns.take(request)
+        self._commit_queue.submit(request)
         if request.error is not None:
             raise request.error
         return request.is_new
 
-    def _do(self, group: Sequence[_Append | _Chore]) -> None:
+    def _run_group(self, group: Sequence[_Append | _ExclusiveTask]) -> None:
         failure: SinkError | None = SinkError("the write was interrupted; try again")
         try:
-            if isinstance(group[0], _Chore):
+            if isinstance(group[0], _ExclusiveTask):
                 group[0].do()
             else:
                 self._commit([request for request in group if isinstance(request, _Append)])
@@ -223,7 +229,7 @@ class LogWriter(Closing):
         """
         if self._is_closed:
             raise SinkError(f"log {self.folder} is closed")
-        if self._active.position >= self._settings.segment_bytes and self._end > self._first:
+        if self._active.position >= self._settings.segment_bytes and self._end > self._first_offset:
             self._roll()
         now_us = self._clock.now_us()
         taken: dict[str, Producer] = {}
@@ -232,7 +238,7 @@ class LogWriter(Closing):
             request.is_new = known is None or request.sequence > known.sequence
             if request.is_new and request.producer:
                 taken[request.producer] = Producer(request.sequence, now_us)
-        parts = _merged([request for request in group if request.is_new])
+        parts = _merge_appends([request for request in group if request.is_new])
         if not parts:
             return
         before = self._active.position
@@ -241,7 +247,7 @@ class LogWriter(Closing):
             try:
                 self._active.sync()  # 2
             except OSError:
-                self._active.take_back(before)
+                self._active.truncate(before)
                 raise
         self._producers.update(taken)
         self._end = end
@@ -249,14 +255,14 @@ class LogWriter(Closing):
             self._publish()  # 3
 
     @property
-    def _first(self) -> int:
+    def _first_offset(self) -> int:
         return self._active.segment.first
 
     def _publish(self) -> None:
         """Make all written records visible to readers. They must be durable."""
-        self._mark.write(Watermark(self._first, self._active.position, self._end))
+        self._watermark_file.write(Watermark(self._first_offset, self._active.position, self._end))
         self._durable_end = self._end
-        local_writers.wake(self.identity)
+        local_writers.wake_readers(self.identity)
 
     def _roll(self) -> None:
         full, now_us = self._active, self._clock.now_us()
@@ -269,26 +275,28 @@ class LogWriter(Closing):
             for name, producer in latest[-_MOST_PRODUCERS:]
             if producer.seen_us >= oldest_us
         }
-        self._active = self._begin_segment()
+        self._active = self._create_segment()
         full.close()
-        self._full.append(FullSegment(full.segment.first, self._end, full.position, now_us))
+        self._full_segments.append(
+            FullSegment(full.segment.first, self._end, full.position, now_us)
+        )
         self._remove_old()
 
-    def _begin_segment(self) -> ActiveSegment:
-        return ActiveSegment.begin(
+    def _create_segment(self) -> ActiveSegment:
+        return ActiveSegment.create(
             self.folder, self.identity, self._producers, self._end, self._clock.now_us()
         )
 
     def sync(self) -> None:
         """Make all appended records durable and readable (see sync_every_s). Raises LogWriteError."""
-        self._alone(self._sync)
+        self._run_exclusively(self._sync)
 
     def _sync(self) -> None:
         if not self._is_closed and self._durable_end < self._end:
             self._active.sync()
             self._publish()
 
-    def _sync_often(self) -> None:
+    def _run_sync_loop(self) -> None:
         while not self._closing.wait(self._settings.sync_every_s):
             try:
                 self.sync()
@@ -301,26 +309,26 @@ class LogWriter(Closing):
         Once started, heartbeats must continue. The call blocks if the disk hangs, and writes no heartbeat
         while appends fail or await a sync. Raises LogWriteError.
         """
-        self._alone(self._write_heartbeat)
+        self._run_exclusively(self._write_heartbeat)
 
     def _write_heartbeat(self) -> None:
         is_all_read = self._durable_end == self._end
         if is_all_read and self._clock.monotonic_s() >= self._rejected_until_s:
-            self._signs += 1
-            self._mark.write_heartbeat(self._signs)
+            self._heartbeat_count += 1
+            self._watermark_file.write_heartbeat(self._heartbeat_count)
 
-    def remove_old(self) -> None:
+    def apply_retention(self) -> None:
         """Delete the segments that exceed settings.retention and that no consumer needs.
 
         This also runs whenever a segment fills up. Raises LogWriteError.
         """
-        self._alone(self._remove_old)
+        self._run_exclusively(self._remove_old)
 
     def _remove_old(self) -> None:
         """Delete the oldest segments first, so that a crash leaves no gap."""
         needed = min(committed_offsets(self.folder).values(), default=self._end)
         for expired in removable(
-            self._full,
+            self._full_segments,
             self._active.position,
             self._settings.retention,
             needed,
@@ -329,60 +337,60 @@ class LogWriter(Closing):
             segment = segment_at(self.folder, expired.first)
             segment.path.unlink(missing_ok=True)
             segment.index.unlink(missing_ok=True)
-            self._full.remove(expired)
+            self._full_segments.remove(expired)
             logger.info("deleted %s; the log now starts at record %d", segment.path, expired.end)
 
-    def _alone(self, do: Callable[[], None]) -> None:
-        chore = _Chore(do)
-        self._turns.take(chore)
+    def _run_exclusively(self, do: Callable[[], None]) -> None:
+        chore = _ExclusiveTask(do)
+        self._commit_queue.submit(chore)
         if chore.error is not None:
             raise chore.error
 
     def close(self) -> None:
         """Sync and unlock the log. Appends in flight finish, and later ones fail. Idempotent."""
-        if self._syncing is not None:
+        if self._sync_thread is not None:
             self._closing.set()
-            self._syncing.join()
-        self._alone(self._close)
+            self._sync_thread.join()
+        self._run_exclusively(self._close)
 
     def _close(self) -> None:
         if self._is_closed:
             return
         try:
             self._sync()
-            self._mark.sync()
+            self._watermark_file.sync()
         finally:
             self._is_closed = True
-            local_writers.closed(self.identity)
+            local_writers.unregister_writer(self.identity)
             self._active.close()
-            self._mark.close()
+            self._watermark_file.close()
             self._lease.release()
 
 
-def _full(segment: Segment, after: Segment) -> FullSegment:
+def _describe_full_segment(segment: Segment, after: Segment) -> FullSegment:
     try:
-        newest_us = read_start(after).written_us
+        newest_us = read_header(after).written_us
     except CorruptSegmentError:  # readers report the corruption
         newest_us = after.path.stat().st_mtime_ns // 1_000
     return FullSegment(segment.first, after.first, segment.path.stat().st_size, newest_us)
 
 
-def _group_size(waiting: Sequence[_Append | _Chore]) -> int:
+def _group_size(waiting: Sequence[_Append | _ExclusiveTask]) -> int:
     count = size = 0
     for request in waiting:
-        if isinstance(request, _Chore) or size >= _MOST_GROUP_BYTES:
+        if isinstance(request, _ExclusiveTask) or size >= _MOST_GROUP_BYTES:
             break
         count, size = count + 1, size + request.n_bytes
     return max(1, count)
 
 
-def _merged(appends: Sequence[_Append]) -> list[Merged]:
+def _merge_appends(appends: Sequence[_Append]) -> list[Merged]:
     """Merge consecutive appends that have the same columns, so that they are written as one log entry."""
     groups: list[tuple[list[pa.RecordBatch], list[tuple[str, int]]]] = []
     rows = 0
     for request in appends:
         count = request.records.num_rows
-        fitting = filled_nulls(request.records, groups[-1][0][0].schema) if groups else None
+        fitting = cast_null_columns(request.records, groups[-1][0][0].schema) if groups else None
         if fitting is None or rows + count > _MOST_MERGED_RECORDS:
             groups.append(([], []))
             fitting, rows = request.records, 0
@@ -391,6 +399,6 @@ def _merged(appends: Sequence[_Append]) -> list[Merged]:
         if request.producer:
             groups[-1][1].append((request.producer, request.sequence))
     return [
-        (batches[0] if len(batches) == 1 else one_batch(pa.Table.from_batches(batches)), notes)
+        (batches[0] if len(batches) == 1 else table_to_batch(pa.Table.from_batches(batches)), notes)
         for batches, notes in groups
     ]

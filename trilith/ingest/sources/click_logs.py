@@ -63,7 +63,7 @@ class AvazuReader:
                 )
             hours = [str(hour) for hour in chunk.columns["hour"].to_pylist()]
             for hour in set(hours) - instants.keys():
-                instants[hour] = _hour_us(hour)
+                instants[hour] = _parse_hour_us(hour)
             wrong = {
                 row: "hour is not YYMMDDHH"
                 for row, hour in enumerate(hours)
@@ -78,7 +78,7 @@ class AvazuReader:
             yield replace(good, columns=pa.RecordBatch.from_pydict(columns))
 
 
-def _hour_us(hour: str) -> int | None:
+def _parse_hour_us(hour: str) -> int | None:
     if len(hour) != 8 or not (hour.isascii() and hour.isdigit()):
         return None
     try:

@@ -11,13 +11,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
-from trilith.ingest.sources.content import FileChangedError, WatchedFile, unreadable
+from trilith.ingest.sources.content import FileChangedError, WatchedFile, read_error
 from trilith.ingest.sources.files import READ_ERRORS
 from trilith.ingest.sources.stored_columns import (
     column_names,
-    is_list_in,
-    locate,
-    names_within,
+    find_column,
+    is_inside_list,
+    nested_column_names,
     project,
     undecodable_rows,
 )
@@ -76,7 +76,7 @@ class ColumnarReader:
     def columns(self, file: DataFile) -> Sequence[str]:
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
-                stored = self._opened(file, raw)
+                stored = self._open_table(file, raw)
                 if stored is None:
                     return ()
                 names = column_names(stored.schema)
@@ -84,10 +84,10 @@ class ColumnarReader:
                 if any("." in name for name in lacking):
                     # Keys inside maps and JSON strings can only be found in the rows.
                     _, batch = next(stored.batches(None, 0), (0, None))
-                    names += [] if batch is None else names_within(batch, lacking)
+                    names += [] if batch is None else nested_column_names(batch, lacking)
                 return list(dict.fromkeys(names))
             except READ_ERRORS as error:
-                raise _damaged(file, 0, error) from error
+                raise _damaged_file_error(file, 0, error) from error
 
     def head(self, file: DataFile) -> EventChunk | None:
         return next(self.read(file, 0), None)
@@ -96,12 +96,12 @@ class ColumnarReader:
         at = begin
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
-                stored = self._opened(file, raw)
+                stored = self._open_table(file, raw)
                 if stored is None:
                     if begin:
                         raise CutShortError(file.partition, begin, str(file), 0)
                     return
-                paths = self._paths(file, stored.schema)
+                paths = self._column_paths(file, stored.schema)
                 there = None if paths is None else [path for path in paths if path is not None]
                 for first, batch in stored.batches(there, begin):
                     for start in range(max(begin - first, 0), batch.num_rows, self._chunk_rows):
@@ -109,7 +109,7 @@ class ColumnarReader:
                         undecodable = undecodable_rows(rows)
                         if paths is not None and self._select is not None:
                             rows = project(rows, paths, self._select)
-                        raw.check()
+                        raw.check_unchanged()
                         at = first + start + rows.num_rows
                         span = Span(file.partition, at - rows.num_rows, at)
                         chunk = EventChunk(span, np.arange(span.begin, span.end), rows)
@@ -117,13 +117,17 @@ class ColumnarReader:
                 if begin > stored.n_rows:
                     raise CutShortError(file.partition, begin, str(file), stored.n_rows)
             except READ_ERRORS as error:
-                raise _damaged(file, at, error) from error
+                raise _damaged_file_error(file, at, error) from error
 
-    def _opened(self, file: DataFile, raw: WatchedFile) -> StoredTable | None:
+    def _open_table(self, file: DataFile, raw: WatchedFile) -> StoredTable | None:
         return self.opener(file, cast("IOBase", raw)) if raw.size_bytes() else None
 
-    def _paths(self, file: DataFile, schema: pa.Schema) -> Sequence[ColumnPath | None] | None:
-        paths = None if self._select is None else [locate(schema, name) for name in self._select]
+    def _column_paths(
+        self, file: DataFile, schema: pa.Schema
+    ) -> Sequence[ColumnPath | None] | None:
+        paths = (
+            None if self._select is None else [find_column(schema, name) for name in self._select]
+        )
         counts = Counter(schema.names)
         read = counts if paths is None else {path[0] for path in paths if path is not None}
         if twice := sorted(name for name in read if counts[name] > 1):
@@ -166,7 +170,7 @@ class ArrowReader(ColumnarReader):
     def __init__(
         self, *, select: Sequence[str] | None = None, chunk_rows: int = DEFAULT_CHUNK_ROWS
     ) -> None:
-        super().__init__(_arrow_table, select, chunk_rows)
+        super().__init__(_open_arrow_table, select, chunk_rows)
 
 
 class ParquetTable:
@@ -175,7 +179,7 @@ class ParquetTable:
         self.schema = self._file.schema_arrow
         self.n_rows = self._file.metadata.num_rows
 
-    def groups(self, begin: int) -> Iterator[tuple[int, int, Any]]:
+    def row_groups(self, begin: int) -> Iterator[tuple[int, int, Any]]:
         """Yield the number, first row and metadata of each row group with records from `begin` on."""
         first = 0
         for number in range(self._file.num_row_groups):
@@ -188,14 +192,14 @@ class ParquetTable:
         self, paths: Sequence[ColumnPath] | None, begin: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         columns = parquet_columns(self.schema, paths)
-        for number, first, group in self.groups(begin):
-            n = batch_rows(group.num_rows, group.total_byte_size)
+        for number, first, group in self.row_groups(begin):
+            n = rows_per_batch(group.num_rows, group.total_byte_size)
             for batch in self._file.iter_batches(n, row_groups=[number], columns=columns):
                 yield first, batch
                 first += batch.num_rows
 
 
-def batch_rows(rows: int, size_bytes: int) -> int:
+def rows_per_batch(rows: int, size_bytes: int) -> int:
     """Return how many rows of a row group to decode at once, which is fewer for long rows."""
     return max(1, min(_BATCH_ROWS, _BATCH_BYTES * rows // max(size_bytes, 1)))
 
@@ -204,11 +208,11 @@ def parquet_columns(schema: pa.Schema, paths: Sequence[ColumnPath] | None) -> li
     """Return the pyarrow column names that cover these paths. Lists are read with all their members."""
     if paths is None:
         return None
-    names = (path[0] if is_list_in(schema, path) else ".".join(path) for path in paths)
+    names = (path[0] if is_inside_list(schema, path) else ".".join(path) for path in paths)
     return list(dict.fromkeys(names))
 
 
-def _arrow_table(file: DataFile, raw: IOBase) -> StoredTable:
+def _open_arrow_table(file: DataFile, raw: IOBase) -> StoredTable:
     begin = raw.read(len(_ARROW_FILE))
     raw.seek(0)
     return _ArrowTable(file, raw) if begin == _ARROW_FILE else _ArrowStream(file, raw)
@@ -217,7 +221,7 @@ def _arrow_table(file: DataFile, raw: IOBase) -> StoredTable:
 class _ArrowStream:
     def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
         self._raw = raw
-        self.schema = self._reading(None).schema
+        self.schema = self._open_reader(None).schema
         self.n_rows = 0
 
     def batches(
@@ -226,13 +230,13 @@ class _ArrowStream:
         """Yield the batches from row `begin` on. An IPC stream cannot seek, so earlier batches are discarded."""
         names = self.schema.names
         wanted = None if paths is None else sorted({names.index(path[0]) for path in paths})
-        for batch in self._reading(wanted):
+        for batch in self._open_reader(wanted):
             first = self.n_rows
             self.n_rows += batch.num_rows
             if self.n_rows > begin:
                 yield first, batch
 
-    def _reading(self, fields: list[int] | None) -> pa.RecordBatchStreamReader:
+    def _open_reader(self, fields: list[int] | None) -> pa.RecordBatchStreamReader:
         self._raw.seek(0)
         options = pa.ipc.IpcReadOptions(included_fields=fields)
         return pa.ipc.open_stream(self._raw, options=options)
@@ -251,8 +255,8 @@ class _ArrowTable:
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         names = self.schema.names
         wanted = range(len(names)) if paths is None else {names.index(path[0]) for path in paths}
-        whole = self._reading(sorted(wanted))
-        narrow = self._reading([0])  # for the lengths of batches before begin
+        whole = self._open_reader(sorted(wanted))
+        narrow = self._open_reader([0])  # for the lengths of batches before begin
         for i in range(whole.num_record_batches):
             first = self.n_rows
             batch = (narrow if first < begin else whole).get_batch(i)
@@ -260,13 +264,13 @@ class _ArrowTable:
             if self.n_rows > begin:
                 yield first, whole.get_batch(i) if first < begin else batch
 
-    def _reading(self, fields: list[int]) -> pa.RecordBatchFileReader:
+    def _open_reader(self, fields: list[int]) -> pa.RecordBatchFileReader:
         return pa.ipc.open_file(self._raw, options=pa.ipc.IpcReadOptions(included_fields=fields))
 
 
-def _damaged(file: DataFile, at: int, error: Exception) -> SourceError:
+def _damaged_file_error(file: DataFile, at: int, error: Exception) -> SourceError:
     if isinstance(error, FileChangedError):
-        return unreadable(file, at, error)
+        return read_error(file, at, error)
     return SourceError(
         file.partition,
         at,

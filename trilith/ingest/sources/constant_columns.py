@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
 
 
-def path_values(path: str) -> dict[str, str | None]:
+def hive_values(path: str) -> dict[str, str | None]:
     """Return the Hive partition values in a path such as "clicks/day=2026-03-02/part-0.parquet".
 
     Values are strings, which give the same IDs, numbers and times as typed values, or None for null.
@@ -41,9 +41,9 @@ def path_values(path: str) -> dict[str, str | None]:
     }
 
 
-def path_constants(file: DataFile) -> Constants:
+def hive_partition_scalars(file: DataFile) -> Constants:
     """Return a file's Hive partition values as Arrow scalars."""
-    return {name: pa.scalar(value, pa.string()) for name, value in path_values(file.path).items()}
+    return {name: pa.scalar(value, pa.string()) for name, value in hive_values(file.path).items()}
 
 
 class ConstantColumnsReader:
@@ -58,26 +58,30 @@ class ConstantColumnsReader:
 
     def columns(self, file: DataFile) -> Sequence[str]:
         own = self._reader.columns(file)
-        return [*own, *(name for name in path_constants(file) if name not in own)] if own else own
+        return (
+            [*own, *(name for name in hive_partition_scalars(file) if name not in own)]
+            if own
+            else own
+        )
 
     def head(self, file: DataFile) -> EventChunk | None:
         chunk = self._reader.head(file)
-        wanted = self._wanted(file)
+        wanted = self._selected_constants(file)
         return chunk if chunk is None or not wanted else _with_constants(chunk, wanted)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        wanted = self._wanted(file)
+        wanted = self._selected_constants(file)
         chunks = self._reader.read(file, begin)
-        return _with_all(chunks, wanted) if wanted else chunks
+        return _add_constants(chunks, wanted) if wanted else chunks
 
-    def _wanted(self, file: DataFile) -> Constants:
-        found = path_constants(file)
+    def _selected_constants(self, file: DataFile) -> Constants:
+        found = hive_partition_scalars(file)
         if self._select is None or not found:
             return found
         return {name: value for name, value in found.items() if name in self._select}
 
 
-def _with_all(chunks: Iterator[EventChunk], constants: Constants) -> Iterator[EventChunk]:
+def _add_constants(chunks: Iterator[EventChunk], constants: Constants) -> Iterator[EventChunk]:
     try:
         for chunk in chunks:
             yield _with_constants(chunk, constants)
@@ -86,15 +90,15 @@ def _with_all(chunks: Iterator[EventChunk], constants: Constants) -> Iterator[Ev
 
 
 def _with_constants(chunk: EventChunk, constants: Constants) -> EventChunk:
-    if chunk.is_quiet:
+    if chunk.is_idle_marker:
         return chunk
     columns = dict(zip(chunk.columns.schema.names, chunk.columns.columns, strict=True))
     for name, value in constants.items():
-        columns[name] = _filled(columns.get(name), value, chunk.columns.num_rows)
+        columns[name] = _fill_nulls(columns.get(name), value, chunk.columns.num_rows)
     return replace(chunk, columns=pa.RecordBatch.from_pydict(columns))
 
 
-def _filled(column: ArrowArray | None, value: Any, rows: int) -> ArrowArray:
+def _fill_nulls(column: ArrowArray | None, value: Any, rows: int) -> ArrowArray:
     if column is None or column.null_count == rows:
         same: ArrowArray = pa.repeat(value, rows)
         return same

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, BinaryIO, Self, cast
 from trilith.base.system import has_writer
 from trilith.ingest.errors import MovedError, SourceError
 from trilith.ingest.sources.files import READ_ERRORS
-from trilith.ingest.sources.fingerprint import decompressing
+from trilith.ingest.sources.fingerprint import open_decompressed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -66,7 +66,7 @@ class WatchedFile:
         self._stamp = self._stat()
         self._end = 0
         # The first and the latest bytes read, with their positions.
-        self._witnesses: dict[str, tuple[int, bytes]] = {}
+        self._byte_samples: dict[str, tuple[int, bytes]] = {}
 
     @property
     def closed(self) -> bool:
@@ -84,10 +84,10 @@ class WatchedFile:
         self._end = max(self._end, at + len(data))
         if data and self._appends:
             if at == 0:
-                self._witnesses["head"] = (0, data[:_WITNESS_BYTES])
+                self._byte_samples["head"] = (0, data[:_WITNESS_BYTES])
             tail = data[-_WITNESS_BYTES:]
-            self._witnesses["tail"] = (at + len(data) - len(tail), tail)
-        self.check()
+            self._byte_samples["tail"] = (at + len(data) - len(tail), tail)
+        self.check_unchanged()
         return data
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
@@ -105,7 +105,7 @@ class WatchedFile:
         self.seek(at)
         return size
 
-    def check(self) -> None:
+    def check_unchanged(self) -> None:
         """Raise FileChangedError if the bytes already read have changed."""
         stamp = self._stat()
         if self._fd is None or stamp == self._stamp:
@@ -114,7 +114,7 @@ class WatchedFile:
             raise FileChangedError("another process changed the file while it was being read")
         if stamp[0] < self._end:
             raise FileChangedError("another process truncated the file while it was being read")
-        for at, seen in self._witnesses.values():
+        for at, seen in self._byte_samples.values():
             if os.pread(self._fd, len(seen), at) != seen:
                 raise FileChangedError("another process rewrote the file while it was being read")
         self._stamp = stamp
@@ -152,7 +152,7 @@ class TextContent:
         self._follows = file.bookmarks is not None and file.codec is None
         self._is_wide = False
         self._raw = WatchedFile(file, appends=True)
-        self._stream = decompressing(cast("BinaryIO", self._raw), self._codec)
+        self._stream = open_decompressed(cast("BinaryIO", self._raw), self._codec)
 
     def __enter__(self) -> Self:
         return self
@@ -163,12 +163,12 @@ class TextContent:
     def is_being_written(self) -> bool:
         return self._raw.is_being_written()
 
-    def place(self) -> int | None:
+    def byte_position(self) -> int | None:
         """Return the byte position read so far, or None if the text is decompressed or transcoded."""
         return None if self._is_wide or self._codec is not None else self._raw.tell()
 
-    def go_to(self, byte: int) -> None:
-        """Make blocks() start at a position that place() returned."""
+    def seek(self, byte: int) -> None:
+        """Make blocks() start at a position that byte_position() returned."""
         self._raw.seek(byte)
 
     def blocks(self) -> Iterator[bytes]:
@@ -180,9 +180,9 @@ class TextContent:
         """
         wide: codecs.IncrementalDecoder | None = None
         old_mac = False
-        for i, block in enumerate(self._decompressed()):
+        for i, block in enumerate(self._read_decompressed()):
             if i == 0:
-                block, wide = self._detected(block)
+                block, wide = self._detect_encoding(block)
                 self._is_wide = wide is not None
             if wide is not None:
                 block = _as_utf8(wide, block)
@@ -192,12 +192,12 @@ class TextContent:
         if wide is not None:
             _as_utf8(wide, b"", final=True)
 
-    def _detected(self, block: bytes) -> tuple[bytes, codecs.IncrementalDecoder | None]:
+    def _detect_encoding(self, block: bytes) -> tuple[bytes, codecs.IncrementalDecoder | None]:
         """Return the first block without a UTF-8 BOM, and any UTF-16/32 decoder. Raises SourceError."""
         for signature, what in _SIGNATURES:
             if block.startswith(signature):
                 raise SourceError(self._file.partition, 0, f"{self._file} {what}")
-        encoding = None if extends_ascii(self.encoding) else self.encoding
+        encoding = None if is_ascii_compatible(self.encoding) else self.encoding
         for mark, marked in _BYTE_ORDER_MARKS:
             if block.startswith(mark):
                 encoding = marked
@@ -208,12 +208,12 @@ class TextContent:
         self.encoding = "utf-8"
         return block, codecs.getincrementaldecoder(encoding)("surrogatepass")
 
-    def _decompressed(self) -> Iterator[bytes]:
+    def _read_decompressed(self) -> Iterator[bytes]:
         delivered = 0
         while True:
             try:
                 block = self._stream.read(self._block_bytes)
-                self._raw.check()
+                self._raw.check_unchanged()
             except READ_ERRORS as error:
                 failure = error
                 break
@@ -222,19 +222,19 @@ class TextContent:
             delivered += len(block)
             yield block
         if self._codec is not None and not isinstance(failure, FileChangedError):
-            rest = self._salvaged(delivered)
+            rest = self._salvage_bytes(delivered)
             if rest:
                 yield rest
         raise BrokenStreamError(str(failure)) from failure
 
-    def _salvaged(self, skip: int) -> bytes:
+    def _salvage_bytes(self, skip: int) -> bytes:
         """Recover the readable bytes of a damaged compressed file after the first `skip` bytes, up to one
         block.
         """
         found = bytearray()
         with suppress(*READ_ERRORS):
             self._raw.seek(0)
-            stream = decompressing(cast("BinaryIO", self._raw), self._codec)
+            stream = open_decompressed(cast("BinaryIO", self._raw), self._codec)
             while skip > 0:
                 skip -= len(stream.read(min(skip, BLOCK_BYTES)))
             while len(found) < BLOCK_BYTES and (byte := stream.read(1)):
@@ -242,12 +242,12 @@ class TextContent:
         return bytes(found)
 
 
-def extends_ascii(encoding: str) -> bool:
+def is_ascii_compatible(encoding: str) -> bool:
     """Return whether an encoding is ASCII-compatible. Raises LookupError if it is unknown."""
     return "a,\n".encode(encoding) == b"a,\n"
 
 
-def unreadable(file: DataFile, at: int, error: Exception) -> SourceError:
+def read_error(file: DataFile, at: int, error: Exception) -> SourceError:
     """Return the error to raise for a file that cannot be read from record `at` on."""
     is_changed = isinstance(error, FileChangedError) or isinstance(
         error.__cause__, FileChangedError

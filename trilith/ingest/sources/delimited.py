@@ -12,8 +12,8 @@ from trilith.ingest.sources.content import BLOCK_BYTES
 from trilith.ingest.sources.delimited_format import DelimitedFormat
 from trilith.ingest.sources.delimited_text import RecordParser
 from trilith.ingest.sources.headers import MOST_LINES, find_header, header_names, split_fields
-from trilith.ingest.sources.last_line import LastLines
-from trilith.ingest.sources.records import PREVIEW_BYTES, Records
+from trilith.ingest.sources.last_line import LastLinePolicy
+from trilith.ingest.sources.records import PREVIEW_BYTES, RecordScanner
 from trilith.ingest.stream.events import (
     DEFAULT_CHUNK_ROWS,
     PREVIEWED_RECORDS,
@@ -48,7 +48,7 @@ class DelimitedReader:
         chunk_rows: int = DEFAULT_CHUNK_ROWS,
         known: Sequence[str] = (),
         numbers: NumberNormalizer | None = None,
-        last_lines: LastLines | None = None,
+        last_lines: LastLinePolicy | None = None,
         ids: IdColumns | None = None,
     ) -> None:
         """Create the reader. `known` lists column names, besides `select`, that help to find the header.
@@ -64,20 +64,20 @@ class DelimitedReader:
         self._known = frozenset([*known, *(select or ())])
         self._chunk_rows = chunk_rows
         self._numbers, self._ids = numbers, ids
-        self._last_lines = last_lines or LastLines()
+        self._last_lines = last_lines or LastLinePolicy()
         # The parser for the last header, which most files share.
         self._parser: tuple[object, RecordParser] | None = None
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        with self._records(file) as records:
-            return self._header(file, records)[0]
+        with self._open_records(file) as records:
+            return self._read_header(file, records)[0]
 
     def head(self, file: DataFile) -> EventChunk | None:
         """Return the first records as strings, without those that have the wrong number of fields."""
-        with self._records(file, PREVIEW_BYTES) as records:
-            names, file_format = self._header(file, records)
+        with self._open_records(file, PREVIEW_BYTES) as records:
+            names, file_format = self._read_header(file, records)
             text = next(records.read(0, PREVIEWED_RECORDS), None)
-            if text is None or text.is_quiet:
+            if text is None or text.is_idle_marker:
                 return None
             lines = text.data.decode(records.encoding, "replace").splitlines()
         rows = [split_fields(line, file_format) for line in lines]
@@ -92,14 +92,14 @@ class DelimitedReader:
             np.arange(len(rows)),
             pa.RecordBatch.from_pydict(columns),
         )
-        return chunk if self._numbers is None else self._numbers.plain(chunk)
+        return chunk if self._numbers is None else self._numbers.normalize(chunk)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        with self._records(file) as records:
-            names, file_format = self._header(file, records)
+        with self._open_records(file) as records:
+            names, file_format = self._read_header(file, records)
             parser: RecordParser | None = None
             for text in records.read(begin, self._chunk_rows):
-                if text.is_quiet:
+                if text.is_idle_marker:
                     yield quiet_chunk(file.partition, text.end)
                     continue
                 if parser is None:  # the encoding is known now
@@ -110,12 +110,12 @@ class DelimitedReader:
                 else:
                     chunk = parser.parse(file.partition, text)
                 if self._numbers is not None:
-                    chunk = self._numbers.plain(chunk)
-                if self._last_lines.count(file, text, chunk):
+                    chunk = self._numbers.normalize(chunk)
+                if self._last_lines.is_complete_chunk(file, text, chunk):
                     yield chunk
 
-    def _records(self, file: DataFile, block_bytes: int = BLOCK_BYTES) -> Records:
-        return Records(file, self._format.framing, self._format.encoding, block_bytes)
+    def _open_records(self, file: DataFile, block_bytes: int = BLOCK_BYTES) -> RecordScanner:
+        return RecordScanner(file, self._format.framing, self._format.encoding, block_bytes)
 
     def _parser_for(
         self, file: DataFile, file_format: DelimitedFormat, encoding: str, names: Sequence[str]
@@ -123,11 +123,13 @@ class DelimitedReader:
         key, known = (file_format, encoding, list(names)), self._parser
         if known is not None and known[0] == key:
             return known[1]
-        parser = RecordParser(file_format, encoding, names, self._selected(file, names), self._ids)
+        parser = RecordParser(
+            file_format, encoding, names, self._selected_columns(file, names), self._ids
+        )
         self._parser = (key, parser)
         return parser
 
-    def _selected(self, file: DataFile, names: Sequence[str]) -> Sequence[str]:
+    def _selected_columns(self, file: DataFile, names: Sequence[str]) -> Sequence[str]:
         selected = self._select if self._select is not None else names
         if twice := sorted({name for name in selected if names.count(name) > 1}):
             raise SourceError(
@@ -146,12 +148,14 @@ class DelimitedReader:
             )
         return selected
 
-    def _header(self, file: DataFile, records: Records) -> tuple[Sequence[str], DelimitedFormat]:
+    def _read_header(
+        self, file: DataFile, records: RecordScanner
+    ) -> tuple[Sequence[str], DelimitedFormat]:
         """Consume the header, and return the field names (none for an empty file) and the detected format."""
         columns = self._format.columns
         if not self._format.header:
             return columns or (), self._format
-        lines = records.first(MOST_LINES)
+        lines = records.peek(MOST_LINES)
         if columns is not None or not lines:
             records.drop(1)
             return columns or (), self._format

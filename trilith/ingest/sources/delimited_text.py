@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as compute
 import pyarrow.csv as pc
 
-from trilith.ingest.arrow import one_batch, readable, where
+from trilith.ingest.arrow import as_arrow_file, filter_rows, table_to_batch
 from trilith.ingest.sources.delimited_format import DelimitedFormat
 from trilith.ingest.sources.headers import split_fields
 from trilith.ingest.sources.quoting import FieldRewriter
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.id_fields import IdColumns
     from trilith.ingest.sources.records import RecordText
 
-__all__ = ["DelimitedFormat", "RecordParser", "parse_options"]
+__all__ = ["DelimitedFormat", "RecordParser", "arrow_parse_options"]
 
 # Replaces a multi-character delimiter before parsing, because Arrow accepts only one character.
 _UNIT_SEPARATOR = "\x1f"
@@ -64,7 +64,9 @@ class RecordParser:
         # Arrow requires unique names, even for columns that are not read.
         self._names = [name if name in select else f"\0{i}" for i, name in enumerate(names)]
         self._quote = file_format.quote.encode() if file_format.quote is not None else None
-        self._sentinel = _single(file_format.delimiter).join("0" * len(names)).encode() + b"\n"
+        self._sentinel = (
+            _char_delimiter(file_format.delimiter).join("0" * len(names)).encode() + b"\n"
+        )
         self._rewriter = (
             FieldRewriter(
                 file_format.delimiter,
@@ -76,28 +78,30 @@ class RecordParser:
             else None
         )
         self._select = select
-        self._found = [name for name in select if name in names]
-        self._empty = pa.schema([pa.field(name, pa.string()) for name in self._found]).empty_table()
-        self._convert = pc.ConvertOptions(
-            check_utf8=False,  # _screen has checked it
+        self._found_columns = [name for name in select if name in names]
+        self._empty_table = pa.schema(
+            [pa.field(name, pa.string()) for name in self._found_columns]
+        ).empty_table()
+        self._convert_options = pc.ConvertOptions(
+            check_utf8=False,  # _filter_parsable has checked it
             column_types=dict.fromkeys(self._names, pa.string()),
             strings_can_be_null=False,
-            include_columns=self._found,
+            include_columns=self._found_columns,
         )
 
     def parse(self, partition: str, text: RecordText) -> EventChunk:
         """Parse records into a chunk. Invalid records are rejected instead of raising an error."""
         bad: list[_Bad] = []
-        data, kept = self._screen(text.data, len(text.offsets), bad)
+        data, kept = self._filter_parsable(text.data, len(text.offsets), bad)
         columns = None
         # A file's first chunk keeps its strings, which the checks before training inspect.
         if self._ids is not None and text.begin and len(kept) >= _LEAST_FOR_IDS:
-            syntax = _single(self._format.delimiter), self._format.quote, self._all_names
-            columns = self._ids.parse(data, len(kept), *syntax, self._found)
+            syntax = _char_delimiter(self._format.delimiter), self._format.quote, self._all_names
+            columns = self._ids.parse(data, len(kept), *syntax, self._found_columns)
         batch = (
-            self._strings(data, kept, bad)
+            self._parse_string_columns(data, kept, bad)
             if columns is None
-            else self._selected(columns, len(kept))
+            else self._select_columns(columns, len(kept))
         )
         offsets, rejected = text.offsets, text.rejected
         if bad:
@@ -108,13 +112,13 @@ class RecordParser:
             offsets = offsets[good]
         span = Span(partition, text.begin, text.end)
         chunk = EventChunk(span, offsets, batch, rejected)
-        return self._without_headers(chunk, text)
+        return self._drop_repeated_headers(chunk, text)
 
-    def _without_headers(self, chunk: EventChunk, text: RecordText) -> EventChunk:
+    def _drop_repeated_headers(self, chunk: EventChunk, text: RecordText) -> EventChunk:
         """Skip records that repeat the header, as in concatenated files."""
-        if not self._found or not len(chunk.offsets):
+        if not self._found_columns or not len(chunk.offsets):
             return chunk
-        name = self._found[-1]
+        name = self._found_columns[-1]
         column = chunk.columns[name]
         # Fast path: no value can equal the name if none has its length.
         ends = np.frombuffer(cast("memoryview[int]", column.buffers()[1]), np.int32)[
@@ -138,7 +142,7 @@ class RecordParser:
         return replace(
             chunk,
             offsets=chunk.offsets[kept],
-            columns=where(chunk.columns, kept),
+            columns=filter_rows(chunk.columns, kept),
             skipped=len(headers),
         )
 
@@ -146,68 +150,68 @@ class RecordParser:
         line = record.decode(self._encoding).rstrip("\r\n").lstrip("\ufeff")
         return split_fields(line, self._format) == self._all_names
 
-    def _strings(self, data: bytes, indices: I64, bad: list[_Bad]) -> pa.RecordBatch:
+    def _parse_string_columns(self, data: bytes, indices: I64, bad: list[_Bad]) -> pa.RecordBatch:
         """Parse records with Arrow, and add the invalid ones to `bad`."""
         tables = self._parse(data, indices, bad)
         if len(tables) == 1 and tables[0].num_rows:
-            columns = one_batch(tables[0])
+            columns = table_to_batch(tables[0])
         else:
-            columns = one_batch(pa.concat_tables([self._empty, *tables]))
+            columns = table_to_batch(pa.concat_tables([self._empty_table, *tables]))
         if self._format.is_spaced:
-            columns = _trimmed(columns)
-        if len(self._found) == len(self._select):
+            columns = _trim_spaces(columns)
+        if len(self._found_columns) == len(self._select):
             return columns
-        return self._selected(
-            dict(zip(self._found, columns.columns, strict=True)), columns.num_rows
+        return self._select_columns(
+            dict(zip(self._found_columns, columns.columns, strict=True)), columns.num_rows
         )
 
-    def _selected(self, columns: dict[str, Any], size: int) -> pa.RecordBatch:
+    def _select_columns(self, columns: dict[str, Any], size: int) -> pa.RecordBatch:
         """Return the selected columns in order, with nulls for those that the file lacks, and then any others."""
         return pa.RecordBatch.from_pydict(dict.fromkeys(self._select, pa.nulls(size)) | columns)
 
-    def _screen(self, data: bytes, n: int, bad: list[_Bad]) -> tuple[bytes, I64]:
+    def _filter_parsable(self, data: bytes, n: int, bad: list[_Bad]) -> tuple[bytes, I64]:
         """Return the parsable records as UTF-8, and their indices. The others are added to `bad`."""
-        if self._is_utf8 and data.isascii() and self._forbidden(data) is None:
-            return self._prepared(data), np.arange(n)
+        if self._is_utf8 and data.isascii() and self._find_forbidden_byte(data) is None:
+            return self._prepare_for_arrow(data), np.arange(n)
         try:
-            encoded = data if self._is_utf8 and data.decode() else self._recoded(data)
-            if self._forbidden(encoded) is None:
-                return self._prepared(encoded), np.arange(n)
+            encoded = data if self._is_utf8 and data.decode() else self._recode_to_utf8(data)
+            if self._find_forbidden_byte(encoded) is None:
+                return self._prepare_for_arrow(encoded), np.arange(n)
         except UnicodeDecodeError:
             pass
         lines: list[bytes] = []
         kept: list[int] = []
         for i, record in enumerate(split_records(data, self._format.framing)):
             try:
-                line = self._recoded(record)
+                line = self._recode_to_utf8(record)
             except UnicodeDecodeError:
                 reason = f"not {self._encoding} text; is source.encoding that of the file?"
                 bad.append((i, reason, printable(record)))
                 continue
-            if forbidden := self._forbidden(line):
+            if forbidden := self._find_forbidden_byte(line):
                 bad.append((i, forbidden, printable(record)))
                 continue
             lines.append(line)
             kept.append(i)
-        return self._prepared(b"".join(lines)), np.array(kept, np.int64)
+        return self._prepare_for_arrow(b"".join(lines)), np.array(kept, np.int64)
 
-    def _recoded(self, data: bytes) -> bytes:
+    def _recode_to_utf8(self, data: bytes) -> bytes:
         return data.decode(self._encoding).encode()
 
-    def _forbidden(self, text: bytes) -> str | None:
+    def _find_forbidden_byte(self, text: bytes) -> str | None:
         if b"\0" in text:
             return "NUL byte"
         if len(self._format.delimiter) > 1 and _UNIT_SEPARATOR.encode() in text:
             return "unit separator in the data"
         return None
 
-    def _prepared(self, text: bytes) -> bytes:
+    def _prepare_for_arrow(self, text: bytes) -> bytes:
         delimiter = self._format.delimiter
         if len(delimiter) > 1:
             text = text.replace(delimiter.encode(), _UNIT_SEPARATOR.encode())
-        if self._rewriter is not None and self._rewriter.may_change(text):
+        if self._rewriter is not None and self._rewriter.may_need_rewrite(text):
             records = split_records(text, self._format.framing)
-            text = b"".join(map(self._rewriter.rewritten, records))
+            text = b"".join(map(self._rewriter.rewrite, records))
         return text
 
     def _parse(self, data: bytes, indices: I64, bad: list[_Bad]) -> list[pa.Table]:
@@ -221,7 +225,7 @@ class RecordParser:
             bad += wrong
             return [table]
         if n == 1:
-            text = self._restored(printable(data))
+            text = self._restore_delimiter(printable(data))
             bad.append((int(indices[0]), "unclosed quote or stray carriage return", text))
             return []
         records = split_records(data, self._format.framing)
@@ -251,20 +255,20 @@ class RecordParser:
                 return "error"
             few = row.actual_columns < row.expected_columns
             reason = f"{'fewer' if few else 'more'} than {row.expected_columns} fields"
-            text = self._restored(printable((row.text or "").encode()))
+            text = self._restore_delimiter(printable((row.text or "").encode()))
             wrong.append((int(indices[row.number - 1]), reason, text))
             return "skip"
 
         try:
             table = pc.read_csv(
-                readable(data),
+                as_arrow_file(data),
                 read_options=pc.ReadOptions(
                     use_threads=False,
                     column_names=self._names,
                     block_size=len(data) + 1,  # row numbers are known within one block only
                 ),
-                parse_options=parse_options(self._format, skip),
-                convert_options=self._convert,
+                parse_options=arrow_parse_options(self._format, skip),
+                convert_options=self._convert_options,
             )
         except pa.ArrowInvalid:
             return None
@@ -273,18 +277,18 @@ class RecordParser:
         complete = table.num_rows + len(wrong) == len(indices) + 1
         return table.slice(0, table.num_rows - 1) if complete else None
 
-    def _restored(self, text: str) -> str:
+    def _restore_delimiter(self, text: str) -> str:
         delimiter = self._format.delimiter
         return text.replace(_UNIT_SEPARATOR, delimiter) if len(delimiter) > 1 else text
 
 
-def parse_options(
+def arrow_parse_options(
     file_format: DelimitedFormat,
     on_invalid: Callable[[pc.InvalidRow], Literal["skip", "error"]] | None = None,
 ) -> pc.ParseOptions:
     """Return Arrow's parse options for a format. The caller has already found the record ends."""
     return pc.ParseOptions(
-        delimiter=_single(file_format.delimiter),
+        delimiter=_char_delimiter(file_format.delimiter),
         quote_char=file_format.quote if file_format.quote is not None else False,
         newlines_in_values=True,
         ignore_empty_lines=False,
@@ -292,11 +296,11 @@ def parse_options(
     )
 
 
-def _trimmed(columns: pa.RecordBatch) -> pa.RecordBatch:
+def _trim_spaces(columns: pa.RecordBatch) -> pa.RecordBatch:
     names = columns.schema.names
     trimmed = [compute.utf8_trim(columns[name], " ") for name in names]
     return pa.RecordBatch.from_arrays(trimmed, names=names)
 
 
-def _single(delimiter: str) -> str:
+def _char_delimiter(delimiter: str) -> str:
     return delimiter if len(delimiter) == 1 else _UNIT_SEPARATOR

@@ -16,13 +16,18 @@ import pyarrow as pa
 from xxhash import xxh3_64_intdigest
 
 from trilith.base.section import Text, key, section
-from trilith.ingest.arrow import arrow_array, concatenated
+from trilith.ingest.arrow import arrow_array, concat_batches
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.parts import resume
-from trilith.ingest.stream.events import ContentAddressedSource, EventChunk, preview, recognise
-from trilith.ingest.stream.hashing import mixed, uniform
+from trilith.ingest.sources.parts import resume_source
+from trilith.ingest.stream.events import (
+    ContentAddressedSource,
+    EventChunk,
+    match_partitions,
+    preview,
+)
+from trilith.ingest.stream.hashing import hash_uniform, salted_hash
 from trilith.model.assembly.explode import LABEL
-from trilith.model.columns.values import identifiers
+from trilith.model.columns.values import to_identifiers
 from trilith.model.features.slates import DRAWN_SLATE
 from trilith.model.fids import column_fids
 from trilith.ps.stream import Span
@@ -61,7 +66,7 @@ class DrawSection:
     )
 
 
-class DrawnNegatives:
+class NegativeSampler:
     """A source wrapper that adds sampled negatives after each record."""
 
     def __init__(
@@ -70,7 +75,7 @@ class DrawnNegatives:
         self._source = source
         self._updates = updates
         self._spec = spec
-        self._each = 1 + spec.per_record
+        self._record_offsets = 1 + spec.per_record
 
     @property
     def is_live(self) -> bool:
@@ -85,41 +90,41 @@ class DrawnNegatives:
         return self._source.partitions()
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
-        return self._drawn(partition, 0, preview(self._source, partition))
+        return self._sample_chunks(partition, 0, preview(self._source, partition))
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Read from offset `begin`, first rereading the earlier records that negatives are sampled from."""
-        first = max(0, begin // self._each - self._spec.pool)
-        return self._drawn(partition, begin, self._source.read(partition, first))
+        first = max(0, begin // self._record_offsets - self._spec.pool)
+        return self._sample_chunks(partition, begin, self._source.read(partition, first))
 
-    def _drawn(
+    def _sample_chunks(
         self, partition: str, begin: int, chunks: Iterator[EventChunk]
     ) -> Iterator[EventChunk]:
-        pool = _Pool(self._spec, self._updates)
+        pool = _RecentItemPool(self._spec, self._updates)
         salt = np.uint64(xxh3_64_intdigest(partition.encode()))
         for chunk in chunks:
             pool.add(chunk)
-            if chunk.span.end * self._each > begin or chunk.span.begin == chunk.span.end:
+            if chunk.span.end * self._record_offsets > begin or chunk.span.begin == chunk.span.end:
                 yield self._with_negatives(chunk, begin, pool, salt)
 
     def _with_negatives(
-        self, chunk: EventChunk, begin: int, pool: _Pool, salt: np.uint64
+        self, chunk: EventChunk, begin: int, pool: _RecentItemPool, salt: np.uint64
     ) -> EventChunk:
         """Return a chunk's records and their sampled negatives, starting at the output offset `begin`."""
-        stride = self._each
+        stride = self._record_offsets
         first = max(begin, chunk.span.begin * stride)
         span = Span(chunk.span.partition, first, max(first, chunk.span.end * stride))
         rows = np.repeat(np.arange(len(chunk.offsets)), stride)
         offsets = chunk.offsets[rows] * stride + np.tile(np.arange(stride), len(chunk.offsets))
         rows, offsets = rows[offsets >= first], offsets[offsets >= first]
-        chosen = pool.choose(
-            chunk.offsets[rows], mixed(np.full(len(rows), salt), offsets.view(np.uint64))
+        chosen = pool.sample_negatives(
+            chunk.offsets[rows], salted_hash(np.full(len(rows), salt), offsets.view(np.uint64))
         )
         own = offsets % stride == 0
-        is_update = pool.is_update[pool.rows_of(chunk.offsets[rows])]
+        is_update = pool.is_update[pool.indices_at(chunk.offsets[rows])]
         kept = own | ((chosen >= 0) & ~is_update)
         rows, offsets, chosen, own = rows[kept], offsets[kept], chosen[kept], own[kept]
-        items = np.where(own, pool.rows_of(chunk.offsets[rows]), chosen)
+        items = np.where(own, pool.indices_at(chunk.offsets[rows]), chosen)
         columns = {
             name: (
                 pool.items[name].take(arrow_array(items))
@@ -132,7 +137,7 @@ class DrawnNegatives:
         columns[LABEL] = (
             pa.array(labels, mask=is_update[kept]) if is_update.any() else arrow_array(labels)
         )
-        clicks = mixed(np.full(len(rows), salt), chunk.offsets[rows].view(np.uint64))
+        clicks = salted_hash(np.full(len(rows), salt), chunk.offsets[rows].view(np.uint64))
         columns[DRAWN_SLATE] = arrow_array((clicks >> np.uint64(17)).view(np.int64))
         rejected = [
             replace(record, offset=record.offset * stride)
@@ -150,30 +155,30 @@ class DrawnNegatives:
         )
 
 
-class DrawnNegativesOfKnown(DrawnNegatives):
-    """A DrawnNegatives wrapper for a source that identifies its partitions by content."""
+class FingerprintedSampler(NegativeSampler):
+    """A NegativeSampler wrapper for a source that identifies its partitions by content."""
 
-    def recognise(self, known: Collection[str]) -> list[str]:
-        return recognise(self._source, known)
+    def match_partitions(self, known: Collection[str]) -> list[str]:
+        return match_partitions(self._source, known)
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-        own = {name: at // self._each for name, at in learned.items()}
-        resume(self._source, own, event_ts_us)
+        own = {name: at // self._record_offsets for name, at in learned.items()}
+        resume_source(self._source, own, event_ts_us)
 
-    def records(self, partition: str) -> int:
+    def count_records(self, partition: str) -> int:
         assert isinstance(self._source, ContentAddressedSource)  # noqa: S101  # see with_negatives()
-        return self._source.records(partition) * self._each
+        return self._source.count_records(partition) * self._record_offsets
 
 
 def with_negatives(
     source: Source, spec: DrawSection, updates: UpdateRule | None = None
-) -> DrawnNegatives:
+) -> NegativeSampler:
     """Wrap a source so that sampled negatives follow each record."""
-    kind = DrawnNegativesOfKnown if isinstance(source, ContentAddressedSource) else DrawnNegatives
+    kind = FingerprintedSampler if isinstance(source, ContentAddressedSource) else NegativeSampler
     return kind(source, spec, updates)
 
 
-class _Pool:
+class _RecentItemPool:
     """The items of recent records, from which negatives are sampled, each with its record's offset."""
 
     def __init__(self, spec: DrawSection, updates: UpdateRule | None) -> None:
@@ -196,19 +201,19 @@ class _Pool:
         items = chunk.columns.select(list(self._spec.columns))
         first = int(np.searchsorted(self._offsets, chunk.offsets[0] - self._spec.pool))
         before = self.items.slice(first)
-        self.items = concatenated([before, items]) if before.num_rows else items
+        self.items = concat_batches([before, items]) if before.num_rows else items
         self._offsets = np.concatenate([self._offsets[first:], chunk.offsets])
-        ids = column_fids(np.uint64(0), identifiers(items[self._spec.columns[0]])[0])
+        ids = column_fids(np.uint64(0), to_identifiers(items[self._spec.columns[0]])[0])
         self._ids = np.concatenate([self._ids[first:], ids])
         rule = self._updates
         is_update = np.zeros(len(ids), np.bool_) if rule is None else rule.matches(chunk.columns)
         self.is_update = np.concatenate([self.is_update[first:], is_update])
 
-    def rows_of(self, offsets: I64) -> I64:
+    def indices_at(self, offsets: I64) -> I64:
         """Return the index in `items` of the record at each offset."""
         return np.searchsorted(self._offsets, offsets)
 
-    def choose(self, offsets: I64, keys: U64) -> I64:
+    def sample_negatives(self, offsets: I64, keys: U64) -> I64:
         """Sample a negative for each record: the index of a different, earlier item, or -1 if none is found."""
         chosen = np.full(len(offsets), -1)
         open_still = np.flatnonzero(offsets > 0)
@@ -217,10 +222,10 @@ class _Pool:
                 break
             own = offsets[open_still]
             reach = np.minimum(own, self._spec.pool)
-            wanted = own - 1 - (uniform(keys[open_still], draw) * reach).astype(np.int64)
-            rows = self.rows_of(wanted)
+            wanted = own - 1 - (hash_uniform(keys[open_still], draw) * reach).astype(np.int64)
+            rows = self.indices_at(wanted)
             is_there = (self._offsets[rows] == wanted) & ~self.is_update[rows]
-            is_other = self._ids[rows] != self._ids[self.rows_of(own)]
+            is_other = self._ids[rows] != self._ids[self.indices_at(own)]
             good = is_there & is_other
             chosen[open_still[good]] = rows[good]
             open_still = open_still[~good]

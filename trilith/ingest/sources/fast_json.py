@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.json as pj
 
-from trilith.ingest.arrow import one_batch
+from trilith.ingest.arrow import table_to_batch
 
 # Smaller chunks are not worth the checks.
 LEAST_BYTES = 16 << 10
@@ -29,16 +29,16 @@ _check_objects = msgspec.json.Decoder(msgspec.defstruct("Any", [], gc=False)).de
 _EXACT = 2.0**53
 
 
-def is_plain(schema: pa.Schema) -> bool:
+def supports_fast_path(schema: pa.Schema) -> bool:
     """Return whether the fast path supports a schema, which needs scalar top-level members."""
     names = schema.names
     is_flat = len(set(names)) == len(names) > 0 and not any("." in name for name in names)
     return is_flat and _PLAIN.issuperset(schema.types)
 
 
-def plain_columns(data: bytes, schema: pa.Schema) -> pa.RecordBatch | None:
+def try_fast_parse(data: bytes, schema: pa.Schema) -> pa.RecordBatch | None:
     """Parse JSON lines into columns with Arrow. Return None if the slower, general parser is needed."""
-    if not _has_an_object_a_line(data):
+    if not _has_one_object_per_line(data):
         return None
     try:
         table = pj.read_json(
@@ -48,11 +48,11 @@ def plain_columns(data: bytes, schema: pa.Schema) -> pa.RecordBatch | None:
         )
     except pa.ArrowException:
         return None
-    columns = one_batch(table)
-    return columns if all(map(_has_own_type, columns.columns)) else None
+    columns = table_to_batch(table)
+    return columns if all(map(_matches_general_parser, columns.columns)) else None
 
 
-def _has_an_object_a_line(data: bytes) -> bool:
+def _has_one_object_per_line(data: bytes) -> bool:
     if b"\\" in data and _SURROGATE.search(data):
         return False
     try:
@@ -69,7 +69,7 @@ def _has_an_object_a_line(data: bytes) -> bool:
     return bool(are_closed) and objects == len(ends)
 
 
-def _has_own_type(column: Any) -> bool:
+def _matches_general_parser(column: Any) -> bool:
     """Return whether the general JSON parser would produce the same type and values for this column."""
     if column.null_count == len(column):
         return bool(column.type == pa.null())

@@ -11,13 +11,13 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from trilith.ingest.errors import CutShortError, MovedError, SourceError
-from trilith.ingest.sources.fingerprint import HEAD_BYTES, head_of
+from trilith.ingest.sources.fingerprint import HEAD_BYTES, read_head
 from trilith.ingest.sources.parts import (
     FilePart,
     PartReader,
-    SortsFiles,
-    parts_in_order,
-    parts_sorted,
+    SortingReader,
+    sorted_file_parts,
+    unsorted_file_parts,
 )
 from trilith.ingest.sources.recognition import KnownPartitions, name_partitions
 from trilith.ingest.stream.events import count_records
@@ -55,15 +55,15 @@ class FileSource:
         find_again: Callable[[], Sequence[DataFile]] | None = None,
     ) -> None:
         """Create the source. `find_again` lists the files again after a rename, or is None if none occur."""
-        self._sorts = reader if isinstance(reader, SortsFiles) else None
-        self.reader: Reader = self._sorts or PartReader(reader)
+        self._sorting_reader = reader if isinstance(reader, SortingReader) else None
+        self.reader: Reader = self._sorting_reader or PartReader(reader)
         # The files found by the last scan, which may be none.
         self.files = files
         self._find_again = find_again
         # Partition names that are in use, and names assigned here, which a caller may still use.
-        self._known: frozenset[str] = frozenset()
-        self._thought_of: frozenset[str] = frozenset()
-        self._learned: Mapping[str, int] = {}
+        self._known_names: frozenset[str] = frozenset()
+        self._assigned_names: frozenset[str] = frozenset()
+        self._trained_offsets: Mapping[str, int] = {}
         self._until_us = 0
         # The files, by their whole-file partition names.
         self._files: Mapping[str, KnownFile] | None = None
@@ -71,37 +71,39 @@ class FileSource:
         self._counts: dict[tuple[str, Fingerprint], int] = {}
         self._notes: list[str] = []
         self._noted: set[str] = set()
-        self._cut_short: set[str] = set()
+        self._truncated: set[str] = set()
         # Held while files are matched to partitions, so that an older scan cannot overwrite a newer one.
-        self._naming = threading.RLock()
+        self._names_lock = threading.RLock()
 
     def partitions(self) -> Sequence[str]:
-        with self._naming:
+        with self._names_lock:
             if self._files is None:
-                self._name_all(())
+                self._assign_partition_names(())
             return list(self._parts)
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         if event_ts_us is None:
             return  # a partition's name tells a worker which records it covers
-        with self._naming:
-            self._learned, self._until_us, self._files = dict(learned), event_ts_us, None
+        with self._names_lock:
+            self._trained_offsets, self._until_us, self._files = dict(learned), event_ts_us, None
 
-    def recognise(self, known: Collection[str]) -> list[str]:
+    def match_partitions(self, known: Collection[str]) -> list[str]:
         """Match files by content to the `known` partition names from earlier reads. Return new notices for
         the user.
         """
-        with self._naming:
-            if self._files is None or not {*self._known, *self._parts}.issuperset(known):
-                self._name_all(known)
-            self._known |= frozenset(known)
+        with self._names_lock:
+            if self._files is None or not {*self._known_names, *self._parts}.issuperset(known):
+                self._assign_partition_names(known)
+            self._known_names |= frozenset(known)
             notes, self._notes = self._notes, []
             return notes
 
-    def records(self, partition: str) -> int:
+    def count_records(self, partition: str) -> int:
         """Count a partition's records. This reads the whole file unless its format stores the length."""
         return count_records(
-            lambda at: self._following(partition, 0, lambda file: self.reader.read(file, at))
+            lambda at: self._read_across_renames(
+                partition, 0, lambda file: self.reader.read(file, at)
+            )
         )
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
@@ -110,97 +112,105 @@ class FileSource:
             if head is not None:
                 yield head
 
-        return self._following(partition, 0, preview)
+        return self._read_across_renames(partition, 0, preview)
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Yield chunks from record `begin`. Warns once if the file was truncated below that record."""
         try:
-            yield from self._following(partition, begin, lambda file: self.reader.read(file, begin))
+            yield from self._read_across_renames(
+                partition, begin, lambda file: self.reader.read(file, begin)
+            )
         except CutShortError as error:
-            if partition not in self._cut_short:
-                self._cut_short.add(partition)
+            if partition not in self._truncated:
+                self._truncated.add(partition)
                 logger.warning("%s", error)
 
-    def _following(
+    def _read_across_renames(
         self, partition: str, begin: int, read: Callable[[DataFile], Iterator[EventChunk]]
     ) -> Iterator[EventChunk]:
         """Read a partition, finding its file again if it was renamed."""
         try:
-            yield from read(self._file(partition, begin))
+            yield from read(self._resolve_file(partition, begin))
         except MovedError:
             self._rescan()
-            yield from read(self._file(partition, begin))
+            yield from read(self._resolve_file(partition, begin))
 
-    def _request(self, partition: str, question: Callable[[DataFile], _Response]) -> _Response:
+    def _call_with_file(
+        self, partition: str, question: Callable[[DataFile], _Response]
+    ) -> _Response:
         try:
-            return question(self._file(partition, 0))
+            return question(self._resolve_file(partition, 0))
         except MovedError:
             self._rescan()
-            return question(self._file(partition, 0))
+            return question(self._resolve_file(partition, 0))
 
-    def _file(self, partition: str, begin: int) -> KnownFile:
-        name = FilePart.named(partition).file
+    def _resolve_file(self, partition: str, begin: int) -> KnownFile:
+        name = FilePart.from_name(partition).file
         file = (self._files or {}).get(name)
         if file is None:
-            with self._naming:
-                self._name_all([partition])
+            with self._names_lock:
+                self._assign_partition_names([partition])
                 file = (self._files or {}).get(name)
         if file is None:
             raise SourceError(partition, begin, "the file is gone; its unread records are lost")
         return replace(file, partition=partition)
 
-    def _name_all(self, known: Collection[str]) -> None:
-        if not {*self._known, *self._parts, *self._thought_of}.issuperset(known):
+    def _assign_partition_names(self, known: Collection[str]) -> None:
+        if not {*self._known_names, *self._parts, *self._assigned_names}.issuperset(known):
             # The caller, such as a store, knows files by other names than were assigned here.
-            self._thought_of = frozenset()
-        self._known |= frozenset(known)
-        in_use = {FilePart.named(name).file for name in self._known}
-        named, notes = self._recognised(in_use | self._thought_of)
-        self._thought_of |= named.keys()
+            self._assigned_names = frozenset()
+        self._known_names |= frozenset(known)
+        in_use = {FilePart.from_name(name).file for name in self._known_names}
+        named, notes = self._identify_files(in_use | self._assigned_names)
+        self._assigned_names |= named.keys()
         self._files = dict(sorted(named.items(), key=lambda entry: natural_key(entry[0])))
         self._notes += [note for note in notes if note not in self._noted]
         self._noted.update(notes)
         known_parts: dict[str, list[FilePart]] = defaultdict(list)
-        for part in map(FilePart.named, self._known):
+        for part in map(FilePart.from_name, self._known_names):
             known_parts[part.file].append(part)
         self._parts = [
-            part.name for name in self._files for part in self._parts_of(name, known_parts[name])
+            part.name for name in self._files for part in self._file_parts(name, known_parts[name])
         ]
 
-    def _parts_of(self, name: str, known: Sequence[FilePart]) -> Sequence[FilePart]:
-        sorts = self._sorts
+    def _file_parts(self, name: str, known: Sequence[FilePart]) -> Sequence[FilePart]:
+        sorts = self._sorting_reader
         if sorts is None:
-            return parts_in_order(name, known, self._learned)
+            return unsorted_file_parts(name, known, self._trained_offsets)
 
-        def was_learned_in_place(part: FilePart, records: int) -> bool:
-            return self._request(
-                part.name, lambda file: sorts.was_learned_in_place(file, records, self._until_us)
+        def was_trained_in_place(part: FilePart, records: int) -> bool:
+            return self._call_with_file(
+                part.name, lambda file: sorts.was_trained_unsorted(file, records, self._until_us)
             )
 
         try:
-            return parts_sorted(
-                name, known, self._learned, partial(self._count, name, sorts), was_learned_in_place
+            return sorted_file_parts(
+                name,
+                known,
+                self._trained_offsets,
+                partial(self._count_records, name, sorts),
+                was_trained_in_place,
             )
         except SourceError:
             # The error recurs and is reported when the file is read.
-            return parts_in_order(name, known, self._learned)
+            return unsorted_file_parts(name, known, self._trained_offsets)
 
-    def _count(self, name: str, sorts: SortsFiles) -> int:
+    def _count_records(self, name: str, sorts: SortingReader) -> int:
         """Return a file's record count as of the first call. Later records are left for the next run."""
-        file = self._file(name, 0)
+        file = self._resolve_file(name, 0)
         seen = (file.path, file.fingerprint)
         if seen not in self._counts:
-            self._counts[seen] = self._request(name, sorts.count)
+            self._counts[seen] = self._call_with_file(name, sorts.count_records)
         return self._counts[seen]
 
     def _rescan(self) -> None:
         """List the files again to locate renamed ones. New files are ignored until the next run."""
-        with self._naming:
-            before, self.files = self._files or {}, self._listed()
-            named, _ = self._recognised([*before])
+        with self._names_lock:
+            before, self.files = self._files or {}, self._list_files()
+            named, _ = self._identify_files([*before])
             self._files = {name: named.get(name, file) for name, file in before.items()}
 
-    def _listed(self) -> Sequence[DataFile]:
+    def _list_files(self) -> Sequence[DataFile]:
         if self._find_again is None:
             return [file for file in self.files if file.filesystem.isfile(file.path)]
         try:
@@ -208,24 +218,24 @@ class FileSource:
         except SourceError:  # no file is left
             return ()
 
-    def _recognised(self, known: Collection[str]) -> tuple[Mapping[str, KnownFile], list[str]]:
+    def _identify_files(self, known: Collection[str]) -> tuple[Mapping[str, KnownFile], list[str]]:
         partitions = KnownPartitions(known)
         for _ in range(_MOST_LOOKS):
             looks, notes = [], []
             try:
                 for file in self.files:
-                    head = head_of(file)
+                    head = read_head(file)
                     if _may_be_empty(head):
                         if self._is_empty(file):
                             if not _is_complete_parquet(head):
                                 notes.append(f"{file} holds no records and is skipped")
                             continue
                         # The earlier head may have held only half a record, which many files could share.
-                        head = _longer_head(file, head)
-                    looks.append(partitions.look(file, head))
+                        head = _reread_head(file, head)
+                    looks.append(partitions.match_head(file, head))
                 named, more = name_partitions(looks, partitions)
             except MovedError:
-                self.files = self._listed()
+                self.files = self._list_files()
                 continue
             return named, notes + more
         note = "files are being renamed or deleted faster than they can be identified; restart the job later"
@@ -253,9 +263,9 @@ def _is_complete_parquet(head: bytes) -> bool:
     return head.rstrip(b" ").endswith(b"PAR1")
 
 
-def _longer_head(file: DataFile, before: bytes) -> bytes:
+def _reread_head(file: DataFile, before: bytes) -> bytes:
     """Reread a file's first bytes, which may have grown. Raises MovedError if the file was replaced."""
-    head = head_of(file)
+    head = read_head(file)
     if not head.startswith(before):
         raise MovedError(file.partition, 0, f"{file} was replaced or truncated")
     return head

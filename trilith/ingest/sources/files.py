@@ -15,9 +15,9 @@ import fsspec
 import pyarrow as pa
 from fsspec.implementations.local import LocalFileSystem
 
-from trilith.base.redaction import printable_url, redacted, secrets_of
+from trilith.base.redaction import redact_text, redact_url, url_secrets
 from trilith.ingest.errors import MovedError, SourceError, SourceSpecError
-from trilith.ingest.sources.table_logs import tables_among, tables_around
+from trilith.ingest.sources.table_logs import find_enclosing_tables, find_tables_by_log
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -55,7 +55,7 @@ class Bookmarks:
             # Thin out the older marks only, because readers resume near their last position.
             del marks[: _MOST_BOOKMARKS // 2 : 2]
 
-    def before(self, ordinal: int) -> tuple[int, int]:
+    def last_at_or_before(self, ordinal: int) -> tuple[int, int]:
         """Return the record number and byte position of the last bookmark at or before a record."""
         place = bisect_right(self._marks, (ordinal, 1 << 62))
         return self._marks[place - 1] if place else (0, 0)
@@ -76,7 +76,7 @@ class DataFile:
     bookmarks: Bookmarks | None = field(default=None, kw_only=True, compare=False)
 
     def __str__(self) -> str:
-        return _printable(self.path)
+        return _escape_surrogates(self.path)
 
     @property
     def suffixes(self) -> list[str]:
@@ -90,7 +90,7 @@ class DataFile:
         return _CODEC_OF_SUFFIX.get(self.suffixes[-1]) if self.suffixes else None
 
     @property
-    def kind(self) -> str:
+    def format_suffix(self) -> str:
         """The format suffix, such as ".csv" for "day-1.csv.gz" or "day.csv.1". Empty if there is none."""
         telling = [
             suffix
@@ -114,19 +114,19 @@ class DataFile:
             ) from error
         except Exception as error:
             # Clients of object stores raise errors of many kinds.
-            reported = redacted(str(error), *secrets_of(self.path))
+            reported = redact_text(str(error), *url_secrets(self.path))
             raise SourceError(
                 self.partition,
                 0,
                 f"cannot open {self}: {reported}; check the path and the permissions",
             ) from error
 
-    def beside(self, name: str) -> DataFile | None:
+    def find_sibling(self, name: str) -> DataFile | None:
         """Return the plain or compressed file called `name` in the same folder, or None."""
         for found in (name, *(name + suffix for suffix in _CODEC_OF_SUFFIX)):
             path = str(PurePosixPath(self.path).with_name(found))
             if self.filesystem.isfile(path):
-                return DataFile(_printable(found), path, self.filesystem)
+                return DataFile(_escape_surrogates(found), path, self.filesystem)
         return None
 
 
@@ -138,18 +138,18 @@ def find_files(url: str) -> Sequence[DataFile]:
     ignored, as in data lakes. Raises SourceSpecError for an unsupported URL, and SourceError if no file is
     found.
     """
-    filesystem, root = located(url)
+    filesystem, root = resolve_filesystem(url)
     try:
-        return _listed(url, filesystem, root)
+        return _list_data_files(url, filesystem, root)
     except (SourceError, SourceSpecError):
         raise
     except Exception as error:
         # Object store clients raise many kinds of errors, which may contain the URL.
         if isinstance(filesystem, LocalFileSystem) and not isinstance(error, OSError):
             raise
-        reported = redacted(f"{type(error).__name__}: {error}", *secrets_of(url))
+        reported = redact_text(f"{type(error).__name__}: {error}", *url_secrets(url))
         raise ListingError(
-            _shown(url),
+            _display_url(url),
             0,
             f"the files cannot be listed: {reported}; check the path, the network and the credentials",
         ) from None
@@ -160,14 +160,14 @@ def is_local(file: DataFile) -> bool:
     return isinstance(file.filesystem, LocalFileSystem)
 
 
-def would_find(url: str, file: Path) -> bool:
+def would_include(url: str, file: Path) -> bool:
     """Return whether find_files(url) would include a local file if it existed."""
-    filesystem, root = located(url)
+    filesystem, root = resolve_filesystem(url)
     if not isinstance(filesystem, LocalFileSystem):
         return False
     path, own = (Path(os.path.normpath(path)) for path in (file.absolute(), root))
     if own.is_dir():
-        return own in path.parents and not _hidden(str(path), str(own))
+        return own in path.parents and not _is_hidden(str(path), str(own))
     if own.exists() or not _GLOB_SIGNS & set(root):
         return path == own
     # In fnmatch, a star also matches slashes.
@@ -175,48 +175,51 @@ def would_find(url: str, file: Path) -> bool:
     return is_as_deep and fnmatchcase(str(path), str(own))
 
 
-def _listed(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
+def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
     if not isinstance(filesystem, LocalFileSystem):
         filesystem.invalidate_cache()  # other processes write there
     if filesystem.isdir(root):
         base = root
         found = filesystem.find(root)
-        if tables := tables_among(found):
+        if tables := find_tables_by_log(found):
             _reject_tables(url, filesystem, root, tables)
-        paths = [path for path in found if not _hidden(path, root)]
+        paths = [path for path in found if not _is_hidden(path, root)]
         nothing = "this folder holds no files; wait for the data, or point to another folder"
     elif filesystem.isfile(root):
         base = root.rpartition("/")[0]
         paths = [root]
         nothing = ""
     elif _GLOB_SIGNS & set(root):
-        base, paths = _matches(filesystem, root)
-        if tables := tables_around(filesystem, paths):
+        base, paths = _expand_glob(filesystem, root)
+        if tables := find_enclosing_tables(filesystem, paths):
             _reject_tables(url, filesystem, root, tables)
         nothing = "no file matches this pattern; check the path, or quote it in the shell"
     else:
-        raise SourceError(_shown(url), 0, "no such file or folder; check the path")
+        raise SourceError(_display_url(url), 0, "no such file or folder; check the path")
     if not paths:
-        raise SourceError(_shown(url), 0, nothing)
-    return [DataFile(_printable(_relative(path, base)), path, filesystem) for path in sorted(paths)]
+        raise SourceError(_display_url(url), 0, nothing)
+    return [
+        DataFile(_escape_surrogates(_relative_path(path, base)), path, filesystem)
+        for path in sorted(paths)
+    ]
 
 
 def _reject_tables(url: str, filesystem: Any, root: str, tables: Mapping[str, str]) -> NoReturn:
     folder, kind = next(iter(tables.items()))
     if folder == root.rstrip("/"):
         raise SourceSpecError(
-            f"{_shown(url)} is {kind}, whose log determines which files are current; read it in a job "
+            f"{_display_url(url)} is {kind}, whose log determines which files are current; read it in a job "
             "with source.format: parquet"
         )
     if not isinstance(filesystem, LocalFileSystem):
         folder = filesystem.unstrip_protocol(folder)
     raise SourceSpecError(
-        f"{_shown(url)} includes {_shown(folder)}, which is {kind} whose log determines which files are "
+        f"{_display_url(url)} includes {_display_url(folder)}, which is {kind} whose log determines which files are "
         "current. Set source.path to that folder"
     )
 
 
-def located(url: str) -> tuple[Any, str]:
+def resolve_filesystem(url: str) -> tuple[Any, str]:
     """Return a URL's file system and the path within it."""
     if "://" not in url.removeprefix("file://") and not url.startswith("memory:"):
         # A local path may contain any character, but fsspec would read "a::b" as chained URLs.
@@ -225,12 +228,12 @@ def located(url: str) -> tuple[Any, str]:
         filesystem, root = fsspec.core.url_to_fs(url)
     except Exception as error:
         # File system clients raise many kinds of errors. The HDFS client, for example, may lack Java.
-        reported = redacted(str(error), *secrets_of(url)).partition("\n")[0]
-        raise SourceSpecError(f"cannot open {printable_url(url)}: {reported}") from error
+        reported = redact_text(str(error), *url_secrets(url)).partition("\n")[0]
+        raise SourceSpecError(f"cannot open {redact_url(url)}: {reported}") from error
     return filesystem, root
 
 
-def _matches(filesystem: Any, pattern: str) -> tuple[str, list[str]]:
+def _expand_glob(filesystem: Any, pattern: str) -> tuple[str, list[str]]:
     prefix = pattern[: min(pattern.index(sign) for sign in _GLOB_SIGNS if sign in pattern)]
     if not isinstance(filesystem, LocalFileSystem):
         paths = [path for path in filesystem.glob(pattern) if filesystem.isfile(path)]
@@ -245,17 +248,19 @@ def _matches(filesystem: Any, pattern: str) -> tuple[str, list[str]]:
     return base, [path for path in paths if Path(path).is_file()]
 
 
-def _relative(path: str, base: str) -> str:
-    return printable_url(path).removeprefix(printable_url(base)).lstrip("/")
+def _relative_path(path: str, base: str) -> str:
+    return redact_url(path).removeprefix(redact_url(base)).lstrip("/")
 
 
-def _shown(url: str) -> str:
-    return _printable(printable_url(url))
+def _display_url(url: str) -> str:
+    return _escape_surrogates(redact_url(url))
 
 
-def _printable(name: str) -> str:
+def _escape_surrogates(name: str) -> str:
     return name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
 
 
-def _hidden(path: str, root: str) -> bool:
-    return any(part.startswith((".", "_")) for part in PurePosixPath(_relative(path, root)).parts)
+def _is_hidden(path: str, root: str) -> bool:
+    return any(
+        part.startswith((".", "_")) for part in PurePosixPath(_relative_path(path, root)).parts
+    )

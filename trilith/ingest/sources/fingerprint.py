@@ -47,40 +47,40 @@ class Fingerprint:
     digest: str
     length: int
 
-    def name(self, file: str) -> str:
+    def partition_name(self, file: str) -> str:
         """Return the stream partition name for a file, such as "days/monday.csv@0123456789ab"."""
         return f"{file}@{self.digest}" + ("" if self.length == HEAD_BYTES else f"+{self.length}")
 
-    def fits(self, head: bytes) -> bool:
+    def matches(self, head: bytes) -> bool:
         """Return whether a file whose first bytes are `head` matches this fingerprint."""
         if self.length == 0:
             return not head
-        return len(head) >= self.length and Fingerprint.of(head[: self.length]) == self
+        return len(head) >= self.length and Fingerprint.from_head(head[: self.length]) == self
 
-    def was_cut_to(self, head: bytes) -> bool:
+    def may_be_truncated_to(self, head: bytes) -> bool:
         """Return whether a file that contains only `head` may be this file after truncation."""
-        return 0 < len(head) < self.length and self.digest.startswith(_digest_of_lines(head))
+        return 0 < len(head) < self.length and self.digest.startswith(_first_lines_digest(head))
 
     @classmethod
-    def of(cls, head: bytes) -> Self:
+    def from_head(cls, head: bytes) -> Self:
         """Compute the fingerprint of `head`, the first bytes of a file."""
-        return next(cls.of_beginnings(head, [len(head)]))
+        return next(cls.from_prefixes(head, [len(head)]))
 
     @classmethod
-    def of_beginnings(cls, head: bytes, lengths: Iterable[int]) -> Iterator[Self]:
+    def from_prefixes(cls, head: bytes, lengths: Iterable[int]) -> Iterator[Self]:
         """Yield the fingerprint of head[:n] for each n <= len(head) in the ascending `lengths`."""
         hashed, at, lines_end, of_lines = (
             xxhash.xxh3_64(),
             0,
-            _lines_end(head),
-            _digest_of_lines(head),
+            _second_line_end(head),
+            _first_lines_digest(head),
         )
         for length in lengths:
             if length > len(head):
                 return
             hashed.update(memoryview(head)[at:length])
             at = length
-            lines = of_lines if length >= lines_end else _digest_of_lines(head[:length])
+            lines = of_lines if length >= lines_end else _first_lines_digest(head[:length])
             yield cls(lines + hashed.hexdigest()[: 12 - _LINES_DIGITS], length)
 
 
@@ -94,7 +94,7 @@ class KnownFile(DataFile):
         """Open the file. Raises MovedError if it is gone or was replaced."""
         raw = DataFile.open(self)
         try:
-            is_known = self.fingerprint.fits(_head_in(raw, self.codec))
+            is_known = self.fingerprint.matches(_read_head_from(raw, self.codec))
             raw.seek(0)
         except BaseException:
             raw.close()
@@ -109,7 +109,7 @@ class KnownFile(DataFile):
         return raw
 
 
-def parse_name(partition: str) -> tuple[str, Fingerprint | None]:
+def parse_partition_name(partition: str) -> tuple[str, Fingerprint | None]:
     """Split a partition name into the file name and the fingerprint, which is None if absent."""
     found = _NAME.fullmatch(partition)
     if found is None:
@@ -117,34 +117,34 @@ def parse_name(partition: str) -> tuple[str, Fingerprint | None]:
     return found["name"], Fingerprint(found["digest"], int(found["length"] or HEAD_BYTES))
 
 
-def head_of(file: DataFile) -> bytes:
+def read_head(file: DataFile) -> bytes:
     """Return the bytes that identify a file: up to HEAD_BYTES from the start of its decompressed content.
 
     For Parquet and Arrow files, the file's size and last bytes are included. Raises MovedError if it is gone.
     """
     try:
         with file.open() as raw:
-            return _head_in(raw, file.codec)
+            return _read_head_from(raw, file.codec)
     except MovedError:
         raise
     except (SourceError, *READ_ERRORS):
         return b""
 
 
-def blocks_of(file: DataFile) -> Iterator[bytes]:
+def read_blocks(file: DataFile) -> Iterator[bytes]:
     """Yield the readable part of a file, decompressed, in fixed-size pieces. Raises MovedError if gone."""
     try:
         with file.open() as raw:
-            yield from _blocks(raw, file.codec)
+            yield from _iter_blocks(raw, file.codec)
     except MovedError:
         raise
     except (SourceError, *READ_ERRORS):
         return
 
 
-def _head_in(raw: BinaryIO, codec: Codec | None) -> bytes:
+def _read_head_from(raw: BinaryIO, codec: Codec | None) -> bytes:
     packed = raw if codec is None else BytesIO(raw.read(_PACKED_BYTES))
-    head = next(_blocks(packed, codec), b"")
+    head = next(_iter_blocks(packed, codec), b"")
     if not head.startswith(_WRITTEN_ONCE):
         return head
     size = raw.seek(0, SEEK_END)
@@ -152,12 +152,12 @@ def _head_in(raw: BinaryIO, codec: Codec | None) -> bytes:
     return (str(size).encode() + raw.read() + head).ljust(HEAD_BYTES)[:HEAD_BYTES]
 
 
-def _blocks(raw: BinaryIO, codec: Codec | None) -> Iterator[bytes]:
+def _iter_blocks(raw: BinaryIO, codec: Codec | None) -> Iterator[bytes]:
     """Yield blocks of HEAD_BYTES up to the end or an error. A compressed file is closed afterwards."""
     done = 0
-    stream = decompressing(raw, codec)
+    stream = open_decompressed(raw, codec)
     try:
-        while block := _read(stream, HEAD_BYTES):
+        while block := _read_up_to(stream, HEAD_BYTES):
             done += len(block)
             yield block
     except READ_ERRORS:
@@ -165,7 +165,7 @@ def _blocks(raw: BinaryIO, codec: Codec | None) -> Iterator[bytes]:
             return
         # A file that is still being compressed ends abruptly, so read its last part byte by byte.
         raw.seek(0)
-        again, rest = decompressing(raw, codec), b""
+        again, rest = open_decompressed(raw, codec), b""
         with suppress(*READ_ERRORS):
             while done > 0:
                 done -= len(again.read(min(done, HEAD_BYTES)))
@@ -175,24 +175,24 @@ def _blocks(raw: BinaryIO, codec: Codec | None) -> Iterator[bytes]:
             yield rest
 
 
-def decompressing(raw: BinaryIO, codec: Codec | None) -> BinaryIO | pa.NativeFile:
+def open_decompressed(raw: BinaryIO, codec: Codec | None) -> BinaryIO | pa.NativeFile:
     if codec is None:
         return raw
     return pa.CompressedInputStream(pa.PythonFile(cast("IOBase", raw), mode="r"), codec)
 
 
-def _read(stream: BinaryIO | pa.NativeFile, n_bytes: int) -> bytes:
+def _read_up_to(stream: BinaryIO | pa.NativeFile, n_bytes: int) -> bytes:
     block = stream.read(n_bytes)
     while 0 < len(block) < n_bytes and (more := stream.read(n_bytes - len(block))):
         block += more
     return block
 
 
-def _lines_end(head: bytes) -> int:
+def _second_line_end(head: bytes) -> int:
     """Return the end of the first two lines, excluding the second newline, which may still be missing."""
     end = head.find(b"\n", head.find(b"\n") + 1)
     return len(head) if end < 0 else end
 
 
-def _digest_of_lines(head: bytes) -> str:
-    return xxhash.xxh3_64_hexdigest(head[: _lines_end(head)])[:_LINES_DIGITS]
+def _first_lines_digest(head: bytes) -> str:
+    return xxhash.xxh3_64_hexdigest(head[: _second_line_end(head)])[:_LINES_DIGITS]

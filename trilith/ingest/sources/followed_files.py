@@ -61,20 +61,20 @@ class FollowedFiles(FileSource):
         self._listed_until_s = -math.inf
         # The paths of remote files that need not be opened again to be identified.
         self._unchanged: frozenset[str] = frozenset()
-        self.files = self._listed()
+        self.files = self._list_files()
         self._bookmarks: dict[str, Bookmarks] = {}
-        self._stamp: dict[str, _Stamp] = {}
+        self._stamp: dict[str, _FileStamp] = {}
 
     def partitions(self) -> Sequence[str]:
-        with self._naming:
+        with self._names_lock:
             self._refresh()
             return super().partitions()
 
-    def recognise(self, known: Collection[str]) -> list[str]:
+    def match_partitions(self, known: Collection[str]) -> list[str]:
         """Match files to known partition names, and return any new notices for the user."""
-        with self._naming:
+        with self._names_lock:
             self._refresh()
-            return super().recognise(known)
+            return super().match_partitions(known)
 
     def wait(self, timeout_s: float) -> None:
         self._pause(min(timeout_s, _POLL_S))
@@ -83,13 +83,13 @@ class FollowedFiles(FileSource):
         """Follow a partition until its file is deleted or compressed."""
         at, looks = begin, 0
         while True:
-            file = self._followed(partition, at)
+            file = self._bookmarked_file(partition, at)
             stamp = self._stamp.get(file.path)
             try:
                 for chunk in self.reader.read(file, at):
                     at, looks = chunk.span.end, 0
                     yield chunk
-                    if chunk.is_quiet and self._is_replaced(file, stamp):
+                    if chunk.is_idle_marker and self._is_replaced(file, stamp):
                         break
                 else:
                     return
@@ -99,7 +99,7 @@ class FollowedFiles(FileSource):
                     raise SourceError(partition, at, error.reason) from error
                 self._rescan()
 
-    def _is_replaced(self, file: DataFile, stamp: _Stamp | None) -> bool:
+    def _is_replaced(self, file: DataFile, stamp: _FileStamp | None) -> bool:
         """Return whether an object store has a newer object under the name of an open file."""
         if is_local(file):
             return False
@@ -107,7 +107,7 @@ class FollowedFiles(FileSource):
         found = self._stamp.get(file.path)
         return found is not None and found != stamp
 
-    def _listed(self) -> Sequence[DataFile]:
+    def _list_files(self) -> Sequence[DataFile]:
         try:
             return self._find()
         except ListingError as error:
@@ -118,7 +118,7 @@ class FollowedFiles(FileSource):
         except SourceError:  # no file exists at the moment
             return ()
 
-    def _recognised(self, known: Collection[str]) -> tuple[Mapping[str, KnownFile], list[str]]:
+    def _identify_files(self, known: Collection[str]) -> tuple[Mapping[str, KnownFile], list[str]]:
         """Identify files, opening remote files only if they are new or changed."""
         kept = {
             name: file
@@ -128,7 +128,7 @@ class FollowedFiles(FileSource):
         every, paths = self.files, {file.path for file in kept.values()}
         self.files = [file for file in every if file.path not in paths]
         try:
-            named, notes = super()._recognised(known)
+            named, notes = super()._identify_files(known)
         finally:
             self.files = every
         return {**named, **kept}, notes
@@ -137,24 +137,24 @@ class FollowedFiles(FileSource):
         # An unterminated first line could start many files, so it cannot identify one.
         return super()._is_empty(replace(file, bookmarks=Bookmarks()))
 
-    def _followed(self, partition: str, begin: int) -> DataFile:
+    def _bookmarked_file(self, partition: str, begin: int) -> DataFile:
         bookmarks = self._bookmarks.setdefault(partition, Bookmarks())
-        return replace(self._file(partition, begin), bookmarks=bookmarks)
+        return replace(self._resolve_file(partition, begin), bookmarks=bookmarks)
 
     def _refresh(self) -> None:
         """Identify the files again if any was added, renamed or truncated since the last call."""
-        with self._naming:
+        with self._names_lock:
             began_s = self._clock.monotonic_s()
             if began_s < self._listed_until_s:
                 return
-            files = self._listed()
+            files = self._list_files()
             if not all(map(is_local, files[:1])):
                 took_s = self._clock.monotonic_s() - began_s
                 self._listed_until_s = began_s + max(_LISTED_EVERY_S, _LISTED_SHARE * took_s)
-            stamp = {file.path: _stamp_of(file) for file in files}
+            stamp = {file.path: _read_stamp(file) for file in files}
             known = {file.path for file in (self._files or {}).values()}
             is_same = stamp.keys() == self._stamp.keys() and all(
-                now.may_follow(self._stamp[path], is_known=path in known)
+                now.is_continuation_of(self._stamp[path], is_known=path in known)
                 for path, now in stamp.items()
             )
             before, self._stamp = self._stamp, stamp
@@ -166,19 +166,19 @@ class FollowedFiles(FileSource):
                     if not is_local(file)
                     and file.path in known
                     and file.path in before
-                    and stamp[file.path].may_follow(before[file.path], is_known=True)
+                    and stamp[file.path].is_continuation_of(before[file.path], is_known=True)
                 )
-                self._name_all(())
+                self._assign_partition_names(())
 
     def _rescan(self) -> None:
-        with self._naming:
+        with self._names_lock:
             self._unchanged = frozenset()
             self._stamp = {}  # a truncated file holds new records
             super()._rescan()
 
 
 @dataclass(frozen=True, slots=True)
-class _Stamp:
+class _FileStamp:
     """File metadata that shows, without reading the file, whether its records may have changed."""
 
     identity: object
@@ -186,7 +186,7 @@ class _Stamp:
     # The ETag of a remote object, which is never changed in place.
     version: object = None
 
-    def may_follow(self, before: _Stamp, *, is_known: bool) -> bool:
+    def is_continuation_of(self, before: _FileStamp, *, is_known: bool) -> bool:
         """Return whether the file is unchanged since `before`, or has only been appended to.
 
         is_known: Whether the file is already being read. If not, growth also counts as a change.
@@ -198,11 +198,11 @@ class _Stamp:
         return self.size_bytes >= before.size_bytes if is_known else self == before
 
 
-def _stamp_of(file: DataFile) -> _Stamp:
+def _read_stamp(file: DataFile) -> _FileStamp:
     try:
         found = file.filesystem.info(file.path)
     except OSError:  # gone since it was listed
-        return _Stamp(None, 0)
-    return _Stamp(
+        return _FileStamp(None, 0)
+    return _FileStamp(
         found.get("ino"), int(found.get("size") or 0), found.get("ETag") or found.get("etag")
     )

@@ -30,11 +30,11 @@ class Header(NamedTuple):
 def split_fields(line: str, file_format: DelimitedFormat) -> list[str]:
     """Split one line into fields by the same rules as records."""
     if file_format.is_spaced:
-        return _cells(line, file_format, file_format.delimiter)
+        return _split_cells(line, file_format, file_format.delimiter)
     if file_format.quote is None or (line and file_format.quote not in line):
         return line.split(file_format.delimiter)
     # Arrow takes 0.2 ms per line, which adds up over thousands of files.
-    return _unquoted(line, file_format, file_format.delimiter)
+    return _split_quoted(line, file_format, file_format.delimiter)
 
 
 def header_names(line: str, file_format: DelimitedFormat) -> list[str]:
@@ -59,23 +59,23 @@ def find_header(
         found = find_header(lines[1:], file_format, known)
         return found._replace(before=found.before + 1)
     if not known:
-        return _by_shape(lines, first)
-    best, most = first, _count(first.names, known)
+        return _guess_header(lines, first)
+    best, most = first, _count_known_names(first.names, known)
     for before, line in enumerate(lines):
         if before and most:
             break
         for delimiter in dict.fromkeys((file_format.delimiter, *_DELIMITERS)):
-            cells = _cells(line, file_format, delimiter)
-            count = _count(cells, known)
+            cells = _split_cells(line, file_format, delimiter)
+            count = _count_known_names(cells, known)
             # One value in a line may equal a column name by chance, but hardly two.
             if count > most and (count > 1 or not before):
-                is_spaced = cells != _unquoted(line, file_format, delimiter)
+                is_spaced = cells != _split_quoted(line, file_format, delimiter)
                 written = replace(file_format, delimiter=delimiter, is_spaced=is_spaced)
                 best, most = Header(header_names(line, written), before, written), count
-    return best._replace(names=_as_known(best.names, known))
+    return best._replace(names=_match_known_columns(best.names, known))
 
 
-def _by_shape(lines: Sequence[str], first: Header) -> Header:
+def _guess_header(lines: Sequence[str], first: Header) -> Header:
     """Guess the delimiter and space padding from the first lines, when no column names are known."""
     if len(first.names) > 1:
         if not all(name.startswith(" ") for name in first.names[1:]):
@@ -90,25 +90,27 @@ def _by_shape(lines: Sequence[str], first: Header) -> Header:
     return first
 
 
-def _as_known(names: Sequence[str], known: Collection[str]) -> list[str]:
+def _match_known_columns(names: Sequence[str], known: Collection[str]) -> list[str]:
     """Map names to known columns that differ only in case, spaces, hyphens or underscores."""
-    plain = [_plain(name) for name in names]
-    wanted = {_plain(name): name for name in sorted(known) if name not in names}
+    plain = [_normalize_name(name) for name in names]
+    wanted = {_normalize_name(name): name for name in sorted(known) if name not in names}
     return [
         wanted[key] if key in wanted and name not in known and plain.count(key) == 1 else name
         for name, key in zip(names, plain, strict=True)
     ]
 
 
-def _plain(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return re.sub(r"[\s_-]", "", name).casefold()
 
 
-def _cells(line: str, file_format: DelimitedFormat, delimiter: str) -> list[str]:
-    return [cell.strip(" \ufeff") for cell in _unquoted(line, file_format, delimiter, spaced=True)]
+def _split_cells(line: str, file_format: DelimitedFormat, delimiter: str) -> list[str]:
+    return [
+        cell.strip(" \ufeff") for cell in _split_quoted(line, file_format, delimiter, spaced=True)
+    ]
 
 
-def _unquoted(
+def _split_quoted(
     line: str, file_format: DelimitedFormat, delimiter: str, *, spaced: bool = False
 ) -> list[str]:
     quote = file_format.quote
@@ -121,5 +123,5 @@ def _unquoted(
         return line.split(delimiter)
 
 
-def _count(names: Collection[str], known: Collection[str]) -> int:
+def _count_known_names(names: Collection[str], known: Collection[str]) -> int:
     return len(set(names) & set(known))

@@ -9,9 +9,9 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array
-from trilith.ingest.kernels.fields import LANES, find_ends, identify_fields
-from trilith.ingest.stream.events import line_column
-from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
+from trilith.ingest.kernels.fields import LANES, compute_field_ids, find_field_ends
+from trilith.ingest.stream.events import line_column_name
+from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.fids import MISSING_IDENTITY, aliases, column_fids
 
 
@@ -19,7 +19,7 @@ class IdColumns(NamedTuple):
     """The columns of which only the feature IDs are used, and the job's missing values."""
 
     names: frozenset[str]
-    missing: MissingTexts
+    missing: MissingStrings
 
     def parse(
         self,
@@ -41,7 +41,7 @@ class IdColumns(NamedTuple):
             return None
         text, size = np.frombuffer(data, np.uint8), n * len(fields)
         cuts = np.empty(1 + size + LANES, np.int32)
-        if find_ends(text, ord(delimiter), cuts[1:]) != size:
+        if find_field_ends(text, ord(delimiter), cuts[1:]) != size:
             return None
         cuts[0], cuts = -1, cuts[: size + 1]
         lines = cuts[:: len(fields)] + 1
@@ -56,14 +56,14 @@ class IdColumns(NamedTuple):
             before, ends = before + is_quoted, ends - is_quoted
         out, known = np.empty((len(ids), n), np.uint64), aliases(self.missing)
         places, missing = np.array([*ids.values()]), np.uint64(MISSING_IDENTITY)
-        if not identify_fields(text, before, ends, places, missing, known, out):
+        if not compute_field_ids(text, before, ends, places, missing, known, out):
             return None
         columns = dict(zip(ids, map(arrow_array, out.view(np.int64)), strict=True))
         for name, at in ((name, fields.index(name)) for name in select if name not in ids):
             # Every second string is the text between two values.
             starts = np.stack([before[:, at] + 1, ends[:, at]], axis=1, dtype=np.int32).ravel()
-            columns[name] = _strings(starts, data).take(np.arange(0, 2 * n, 2))
-        return columns | {line_column(delimiter, quote, ids): _strings(lines, data)}
+            columns[name] = _string_array(starts, data).take(np.arange(0, 2 * n, 2))
+        return columns | {line_column_name(delimiter, quote, ids): _string_array(lines, data)}
 
 
 def warm_up_id_fields() -> None:
@@ -75,6 +75,6 @@ def warm_up_id_fields() -> None:
     column_fids(np.uint64(0), columns["a"])
 
 
-def _strings(starts: Any, text: bytes) -> Any:
+def _string_array(starts: Any, text: bytes) -> Any:
     buffers: Any = [None, pa.py_buffer(starts), pa.py_buffer(text)]
     return pa.Array.from_buffers(pa.string(), len(starts) - 1, buffers)

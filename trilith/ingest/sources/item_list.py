@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.sources.parts import resume
-from trilith.ingest.stream.events import count_records, recognise
+from trilith.ingest.sources.parts import resume_source
+from trilith.ingest.stream.events import count_records, match_partitions
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk, Source
 
 
-class ItemList:
+class ItemListSource:
     """A finite source whose records get the time `at_us`, and nulls in those of `columns` that they lack."""
 
     def __init__(self, items: Source, columns: Sequence[str], time_column: str, at_us: int) -> None:
@@ -37,11 +37,11 @@ class ItemList:
             columns[self._time_column] = pa.array(times_us, pa.timestamp("us", "UTC"))
             yield replace(chunk, columns=pa.RecordBatch.from_pydict(columns))
 
-    def recognise(self, known: Collection[str]) -> list[str]:
-        return list(recognise(self._items, known))
+    def match_partitions(self, known: Collection[str]) -> list[str]:
+        return list(match_partitions(self._items, known))
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-        resume(self._items, learned, event_ts_us)
+        resume_source(self._items, learned, event_ts_us)
 
-    def records(self, partition: str) -> int:
+    def count_records(self, partition: str) -> int:
         return count_records(partial(self._items.read, partition))

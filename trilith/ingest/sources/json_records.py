@@ -11,9 +11,14 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.sources.fast_json import LEAST_BYTES, is_plain, plain_columns
-from trilith.ingest.sources.json_columns import all_members, json_column, member, objects_as_columns
-from trilith.ingest.sources.json_types import invalid_records
+from trilith.ingest.sources.fast_json import LEAST_BYTES, supports_fast_path, try_fast_parse
+from trilith.ingest.sources.json_columns import (
+    all_members,
+    get_member,
+    json_column,
+    objects_as_columns,
+)
+from trilith.ingest.sources.json_types import find_type_errors
 from trilith.ingest.sources.records import printable
 from trilith.ingest.stream.events import EventChunk, RejectedRecord, reject_rows
 
@@ -49,17 +54,21 @@ class ObjectParser:
         encoding: Encoding = "json",
     ) -> None:
         self._members = (
-            _AllMembers(encoding) if select is None else _SelectedMembers(select, encoding)
+            _AllMembersDecoder(encoding)
+            if select is None
+            else _SelectedMembersDecoder(select, encoding)
         )
         self._types = types or {}
         self._passes_deletes = (
-            select is not None and encoding == "json" and not wants_deletes(select)
+            select is not None and encoding == "json" and not should_keep_deletes(select)
         )
         # The top-level members that are used, or None for all.
         self.members: Collection[str] | None = None
         if select is not None:
-            self.members = {name[:i] for name in select for i in _ends(name)} | {*_OF_CHANGES}
-        self._parsed = parsed_object if encoding == "json" else _parsed_msgpack
+            self.members = {name[:i] for name in select for i in _prefix_ends(name)} | {
+                *_OF_CHANGES
+            }
+        self._parse_object = parse_object if encoding == "json" else _parse_msgpack_object
         # This is only a hint, so any thread may set it.
         self._last_schema: pa.Schema | None = None
 
@@ -72,45 +81,45 @@ class ObjectParser:
     ) -> EventChunk:
         """Parse JSON objects into columns. `rejected` lists the invalid records in the offset range `span`."""
         count = len(offsets) + len(rejected)
-        if self._passes_deletes and are_changes(objects):
-            kept = [i for i, record in enumerate(objects) if not is_delete(record)]
+        if self._passes_deletes and are_cdc_records(objects):
+            kept = [i for i, record in enumerate(objects) if not is_cdc_delete(record)]
             objects, offsets = [objects[i] for i in kept], offsets[kept]
         try:
             found = list(map(self._members.decode, objects))
         except _REJECTIONS:
-            found, offsets, rejected = self._one_by_one(span.partition, offsets, objects, rejected)
+            found, offsets, rejected = self._parse_each(span.partition, offsets, objects, rejected)
         columns = self._members.columns(found)
         skipped = count - len(offsets) - len(rejected)
-        return self._checked(EventChunk(span, offsets, columns, rejected, skipped))
+        return self._reject_wrong_types(EventChunk(span, offsets, columns, rejected, skipped))
 
     def parse_lines(
         self, span: Span, offsets: I64, data: bytes, rejected: Sequence[RejectedRecord]
     ) -> EventChunk:
         """Parse newline-terminated JSON objects, with a fast path if they match the previous schema."""
         schema = self._last_schema
-        if schema is not None and len(data) >= LEAST_BYTES and not self._has_changes(data):
-            columns = plain_columns(data, schema)
+        if schema is not None and len(data) >= LEAST_BYTES and not self._has_cdc_records(data):
+            columns = try_fast_parse(data, schema)
             if columns is not None:
-                return self._checked(EventChunk(span, offsets, columns, rejected))
+                return self._reject_wrong_types(EventChunk(span, offsets, columns, rejected))
         chunk = self.parse(span, offsets, data.split(b"\n")[:-1], rejected)
-        is_next_plain = self.members is not None and is_plain(chunk.columns.schema)
+        is_next_plain = self.members is not None and supports_fast_path(chunk.columns.schema)
         self._last_schema = chunk.columns.schema if is_next_plain else None
         return chunk
 
-    def _has_changes(self, data: bytes) -> bool:
+    def _has_cdc_records(self, data: bytes) -> bool:
         end = 0
         for _ in range(_LOOKED_AT):
             end = data.find(b"\n", end) + 1 or len(data)
         return self._passes_deletes and _SIGN.search(data, 0, end) is not None
 
-    def _checked(self, chunk: EventChunk) -> EventChunk:
+    def _reject_wrong_types(self, chunk: EventChunk) -> EventChunk:
         return (
-            reject_rows(chunk, invalid_records(chunk.columns, self._types))
+            reject_rows(chunk, find_type_errors(chunk.columns, self._types))
             if self._types
             else chunk
         )
 
-    def of_objects(
+    def from_objects(
         self,
         span: Span,
         offsets: I64,
@@ -119,14 +128,14 @@ class ObjectParser:
     ) -> EventChunk:
         """Build a chunk from decoded objects. Offsets in `span` that are not listed count as skipped."""
         if self._passes_deletes:
-            kept = [i for i, record in enumerate(objects) if not _is_deleted(record)]
+            kept = [i for i, record in enumerate(objects) if not _is_delete_object(record)]
             if len(kept) < len(objects):
                 objects, offsets = [objects[i] for i in kept], offsets[kept]
-        columns = self._members.columns(list(map(self._members.taken_from, objects)))
+        columns = self._members.columns(list(map(self._members.select_from, objects)))
         skipped = span.end - span.begin - len(offsets) - len(rejected)
         return EventChunk(span, offsets, columns, rejected, skipped)
 
-    def _one_by_one(
+    def _parse_each(
         self,
         partition: str,
         offsets: I64,
@@ -139,7 +148,7 @@ class ObjectParser:
             if record.strip() in _NOTHING:
                 good[i] = False
                 continue
-            value = self._decoded(record)
+            value = self._decode_record(record)
             if isinstance(value, str):
                 good[i] = False
                 more.append(RejectedRecord(partition, int(offsets[i]), value, printable(record)))
@@ -147,19 +156,19 @@ class ObjectParser:
                 found.append(value)
         return found, offsets[good], sorted(more, key=attrgetter("offset"))
 
-    def _decoded(self, record: bytes) -> Any:
+    def _decode_record(self, record: bytes) -> Any:
         try:
             return self._members.decode(record)
         except _REJECTIONS:
-            value = self._parsed(record)
-            return value if isinstance(value, str) else self._members.taken_from(value)
+            value = self._parse_object(record)
+            return value if isinstance(value, str) else self._members.select_from(value)
 
 
-class _AllMembers:
+class _AllMembersDecoder:
     def __init__(self, encoding: Encoding) -> None:
-        self.decode = _decoder(encoding, dict)
+        self.decode = _make_decoder(encoding, dict)
 
-    def taken_from(self, value: dict[str, Any]) -> Any:
+    def select_from(self, value: dict[str, Any]) -> Any:
         return value
 
     def columns(self, found: list[Any]) -> pa.RecordBatch:
@@ -169,12 +178,12 @@ class _AllMembers:
         )
 
 
-class _SelectedMembers:
+class _SelectedMembersDecoder:
     """A decoder of selected members, which creates no Python objects for the others."""
 
     def __init__(self, select: Sequence[str], encoding: Encoding) -> None:
         # "a.b" is either a member with that name or member b of a.
-        outer = dict.fromkeys(name[:i] for name in select for i in _ends(name))
+        outer = dict.fromkeys(name[:i] for name in select for i in _prefix_ends(name))
         self._fields = {name: f"f{i}" for i, name in enumerate(outer)}
         self._struct = msgspec.defstruct(
             "Members",
@@ -183,27 +192,27 @@ class _SelectedMembers:
             gc=False,
         )
         self._select = select
-        self.decode = _decoder(encoding, self._struct)
+        self.decode = _make_decoder(encoding, self._struct)
 
-    def taken_from(self, value: dict[str, Any]) -> Any:
+    def select_from(self, value: dict[str, Any]) -> Any:
         return self._struct(*map(value.get, self._fields))
 
     def columns(self, found: list[Any]) -> pa.RecordBatch:
-        columns = [json_column(self._values(found, name)) for name in self._select]
+        columns = [json_column(self._member_values(found, name)) for name in self._select]
         return pa.RecordBatch.from_arrays(columns, names=list(self._select))
 
-    def _values(self, found: list[Any], name: str) -> list[Any]:
+    def _member_values(self, found: list[Any], name: str) -> list[Any]:
         values = list(map(attrgetter(self._fields[name]), found))
-        for i in _ends(name)[1:]:
+        for i in _prefix_ends(name)[1:]:
             inner = map(attrgetter(self._fields[name[:i]]), found)
             values = [
-                member(outer, name[i + 1 :]) if value is None else value
+                get_member(outer, name[i + 1 :]) if value is None else value
                 for value, outer in zip(values, inner, strict=True)
             ]
         return values
 
 
-def _decoder(encoding: Encoding, kind: type) -> Callable[[bytes], Any]:
+def _make_decoder(encoding: Encoding, kind: type) -> Callable[[bytes], Any]:
     decode: Callable[[bytes], Any] = (
         msgspec.json.Decoder(kind).decode
         if encoding == "json"
@@ -212,19 +221,19 @@ def _decoder(encoding: Encoding, kind: type) -> Callable[[bytes], Any]:
     return decode
 
 
-def _ends(name: str) -> list[int]:
+def _prefix_ends(name: str) -> list[int]:
     return [len(name), *(i for i in range(len(name) - 1, -1, -1) if name[i] == ".")]
 
 
-def object_in(text: bytes) -> dict[str, Any] | str:
+def parse_json_object(text: bytes) -> dict[str, Any] | str:
     """Parse a JSON text. Return the object as a dict, or a string that explains why it is invalid."""
     try:
         return msgspec.json.decode(text, type=dict)
     except _REJECTIONS:
-        return parsed_object(text)
+        return parse_object(text)
 
 
-def parsed_object(line: bytes) -> dict[str, Any] | str:
+def parse_object(line: bytes) -> dict[str, Any] | str:
     """Parse a line with Python's parser, which accepts NaN. Return the object or a rejection reason."""
     try:
         value = json.loads(line.decode())
@@ -242,7 +251,7 @@ def parsed_object(line: bytes) -> dict[str, Any] | str:
     return value if isinstance(value, dict) else "not a JSON object"
 
 
-def _parsed_msgpack(record: bytes) -> dict[str, Any] | str:
+def _parse_msgpack_object(record: bytes) -> dict[str, Any] | str:
     try:
         value = msgspec.msgpack.decode(record)
     except _REJECTIONS:
@@ -254,7 +263,7 @@ def _parsed_msgpack(record: bytes) -> dict[str, Any] | str:
 _LOOKED_AT = 4
 
 
-class _Change(msgspec.Struct, gc=False):
+class _CdcEnvelope(msgspec.Struct, gc=False):
     """The envelope fields of change records from Debezium, MongoDB, DynamoDB, Maxwell and Canal."""
 
     op: Any = None
@@ -271,42 +280,42 @@ class _Change(msgspec.Struct, gc=False):
     table: Any = None
 
 
-_decode = msgspec.json.Decoder(_Change).decode
+_decode = msgspec.json.Decoder(_CdcEnvelope).decode
 # The members that hold the operation. A job that reads one of them also trains on deletes.
 _VERBS = {"op", "payload.op", "__deleted", "operationType", "eventName", "type"}
 _SIGN = re.compile(rb'"(op|__deleted|operationType|eventName|database)"')
 # Debezium's operations without a row: delete, truncate and message.
 _OF_NO_ROW = ("d", "t", "m")
-_OF_CHANGES = tuple(field.encode_name for field in msgspec.structs.fields(_Change))
+_OF_CHANGES = tuple(field.encode_name for field in msgspec.structs.fields(_CdcEnvelope))
 _SIGNS = frozenset(["op", "payload", "__deleted", "operationType", "eventName", "database"])
 
 
-def wants_deletes(columns: Sequence[str]) -> bool:
+def should_keep_deletes(columns: Sequence[str]) -> bool:
     """Return whether the columns refer to change-data-capture metadata, in which case deletes are kept."""
     return any(name in _VERBS or "before" in name.split(".")[:2] for name in columns)
 
 
-def are_changes(objects: Sequence[bytes]) -> bool:
+def are_cdc_records(objects: Sequence[bytes]) -> bool:
     """Return whether the first few JSON texts look like change-data-capture records, such as Debezium's."""
     return any(map(_SIGN.search, objects[:_LOOKED_AT]))
 
 
-def is_delete(text: bytes) -> bool:
+def is_cdc_delete(text: bytes) -> bool:
     """Return whether a JSON text is a change-data-capture record for a deleted row."""
     try:
         change = _decode(text)
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         return False
-    return _says_gone(change)
+    return _is_delete_envelope(change)
 
 
-def _is_deleted(value: dict[str, Any]) -> bool:
+def _is_delete_object(value: dict[str, Any]) -> bool:
     if value.keys().isdisjoint(_SIGNS):
         return False
-    return _says_gone(_Change(*map(value.get, _OF_CHANGES)))
+    return _is_delete_envelope(_CdcEnvelope(*map(value.get, _OF_CHANGES)))
 
 
-def _says_gone(change: _Change) -> bool:
+def _is_delete_envelope(change: _CdcEnvelope) -> bool:
     if isinstance(change.payload, dict) and "op" in change.payload:
         inner = change.payload
         return inner["op"] in _OF_NO_ROW and inner.get("after") is None

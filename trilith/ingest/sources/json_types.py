@@ -25,7 +25,7 @@ _SPELLINGS = {
 }
 
 
-def invalid_records(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> dict[int, str]:
+def find_type_errors(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> dict[int, str]:
     """Return the rejection reason of each row that has a value of the wrong type."""
     reasons: dict[int, str] = {}
     for name, kind in types.items():
@@ -37,15 +37,15 @@ def invalid_records(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> d
         if pt.is_list(column.type):
             lists = column
             column, rows = lists.flatten(), np.asarray(pc.list_parent_indices(lists))
-            fits = _fits(column, scalar) if scalar != kind else np.zeros(len(column), np.bool_)
+            fits = _type_mask(column, scalar) if scalar != kind else np.zeros(len(column), np.bool_)
         else:
-            fits = _fits(column, scalar)
+            fits = _type_mask(column, scalar)
         for row in np.unique(rows[~fits]):
             reasons.setdefault(int(row), f"{name} is not {kind}, as source.columns says")
     return reasons
 
 
-def _fits(column: ArrowArray, kind: str) -> Bool:
+def _type_mask(column: ArrowArray, kind: str) -> Bool:
     found = column.type
     fits: Any
     if pt.is_null(found) or kind == "string":

@@ -28,36 +28,36 @@ _VALUE_MEMBERS = frozenset(value for _, value in ENTRY_MEMBERS)
 _NOT_A_NUMBER = re.compile(r"\bnan\b")
 
 
-def member(value: Any, name: str) -> Any:
+def get_member(value: Any, name: str) -> Any:
     """Return the value of a name such as "user.id", which may be a literal or a nested member, or None.
 
     A list of objects gives the list of their values, and a key-value list gives the value of that key.
     Strings that contain objects or lists are parsed first.
     """
     if isinstance(value, str):
-        value = opened(value)
+        value = parse_embedded(value)
     if isinstance(value, list):
         if not value:
             return None
         if isinstance(value[0], str):
-            value = [opened(item) if isinstance(item, str) else item for item in value]
-        pair = entry_members(value)
+            value = [parse_embedded(item) if isinstance(item, str) else item for item in value]
+        pair = key_value_member_names(value)
         if pair is not None and name.partition(".")[0] not in value[0]:
-            return _entry(value, *pair, name)
-        return [member(item, name) for item in value]
+            return _look_up_entry(value, *pair, name)
+        return [get_member(item, name) for item in value]
     if not isinstance(value, dict):
         return None
     if name in value:
         return value[name]
     for i, sign in enumerate(name):
         if sign == "." and name[:i] in value:
-            found = member(value[name[:i]], name[i + 1 :])
+            found = get_member(value[name[:i]], name[i + 1 :])
             if found is not None:
                 return found
     return None
 
 
-def opened(text: str) -> Any:
+def parse_embedded(text: str) -> Any:
     """Parse a string as a JSON or Python object or list. Return None if it is neither."""
     if not text.lstrip().startswith(("{", "[")):
         return None
@@ -75,7 +75,7 @@ def opened(text: str) -> Any:
         return None
 
 
-def entry_members(items: Sequence[Any]) -> tuple[str, str] | None:
+def key_value_member_names(items: Sequence[Any]) -> tuple[str, str] | None:
     """Return the key and value member names of a key-value list, or None for any other list."""
     first = items[0] if items else None
     if not isinstance(first, dict) or _VALUE_MEMBERS.isdisjoint(first):
@@ -86,43 +86,43 @@ def entry_members(items: Sequence[Any]) -> tuple[str, str] | None:
     return None
 
 
-def names_within(value: Any, prefix: str) -> Iterator[str]:
+def nested_field_names(value: Any, prefix: str) -> Iterator[str]:
     """Yield the dotted names of the fields nested in a JSON value, such as "user.id" for the prefix "user"."""
     if isinstance(value, str):
-        value = opened(value)
+        value = parse_embedded(value)
     if isinstance(value, list):
         if value and isinstance(value[0], str):
-            value = [opened(item) if isinstance(item, str) else item for item in value]
-        pair = entry_members(value)
+            value = [parse_embedded(item) if isinstance(item, str) else item for item in value]
+        pair = key_value_member_names(value)
         if pair is not None:
             yield from (f"{prefix}.{item[pair[0]]}" for item in value)
             return
         for item in value:
             if isinstance(item, dict):
-                yield from names_within(item, prefix)
+                yield from nested_field_names(item, prefix)
             elif isinstance(item, tuple):  # a map entry from Arrow
                 yield f"{prefix}.{item[0]}"
     elif isinstance(value, dict):
         for name, inner in value.items():
             if not isinstance(inner, dict):
                 yield f"{prefix}.{name}"
-            yield from names_within(inner, f"{prefix}.{name}")
+            yield from nested_field_names(inner, f"{prefix}.{name}")
 
 
-def _entry(entries: Sequence[Any], key: str, value: str, name: str) -> Any:
+def _look_up_entry(entries: Sequence[Any], key: str, value: str, name: str) -> Any:
     """Look up `name` in a list of key-value objects. The last match wins, and dotted names may be nested."""
     for entry in reversed(entries):
         if entry[key] == name:
-            return _plain(entry.get(value))
+            return _unwrap_typed_value(entry.get(value))
     for i, sign in enumerate(name):
         if sign == ".":
             for entry in reversed(entries):
                 if entry[key] == name[:i]:
-                    return member(entry.get(value), name[i + 1 :])
+                    return get_member(entry.get(value), name[i + 1 :])
     return None
 
 
-def _plain(value: Any) -> Any:
+def _unwrap_typed_value(value: Any) -> Any:
     """Unwrap a typed value such as {"string_value": "a", "int_value": null} to the field that is set."""
     if not isinstance(value, dict):
         return value

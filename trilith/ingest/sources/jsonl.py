@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.sources.json_columns import member_names
-from trilith.ingest.sources.json_records import ObjectParser, parsed_object
-from trilith.ingest.sources.last_line import LastLines
-from trilith.ingest.sources.records import PREVIEW_BYTES, Framing, Records
+from trilith.ingest.sources.json_records import ObjectParser, parse_object
+from trilith.ingest.sources.last_line import LastLinePolicy
+from trilith.ingest.sources.records import PREVIEW_BYTES, Framing, RecordScanner
 from trilith.ingest.stream.events import (
     DEFAULT_CHUNK_ROWS,
     PREVIEWED_RECORDS,
@@ -45,42 +45,46 @@ class JsonLinesReader:
         types: Mapping[str, JsonType] | None = None,
         chunk_rows: int = DEFAULT_CHUNK_ROWS,
         max_record_bytes: int = 1 << 20,
-        last_lines: LastLines | None = None,
+        last_lines: LastLinePolicy | None = None,
     ) -> None:
         """Create the reader. `last_lines` decides whether a last line without a newline is read or awaited."""
         if chunk_rows < 1:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
         self._parser = ObjectParser(select, types)
         self._chunk_rows = chunk_rows
-        self._last_lines = last_lines or LastLines()
+        self._last_lines = last_lines or LastLinePolicy()
         self._framing = Framing(max_record_bytes=max_record_bytes, objects=True)
 
     def columns(self, file: DataFile) -> Sequence[str]:
         """Return the member names found in a file's first records."""
         names: dict[str, None] = {}
-        with Records(file, self._framing) as records:
+        with RecordScanner(file, self._framing) as records:
             for text in records.read(0, _NAMED_RECORDS):
                 for line in text.data.split(b"\n"):
-                    value = parsed_object(line)
+                    value = parse_object(line)
                     names |= dict.fromkeys(member_names(value) if isinstance(value, dict) else ())
                 break
         return list(names)
 
     def head(self, file: DataFile) -> EventChunk | None:
-        with Records(file, self._framing, block_bytes=PREVIEW_BYTES) as records:
+        with RecordScanner(file, self._framing, block_bytes=PREVIEW_BYTES) as records:
             text = next(records.read(0, PREVIEWED_RECORDS), None)
-            return None if text is None or text.is_quiet else self._parsed(file.partition, text)
+            return (
+                None
+                if text is None or text.is_idle_marker
+                else self._parse_text(file.partition, text)
+            )
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        with Records(file, self._framing) as records:
+        with RecordScanner(file, self._framing) as records:
             for text in records.read(begin, self._chunk_rows):
-                if text.is_quiet:
+                if text.is_idle_marker:
                     yield quiet_chunk(file.partition, text.end)
                     continue
-                chunk = self._parsed(file.partition, text)
-                if self._last_lines.count(file, text, chunk):
+                chunk = self._parse_text(file.partition, text)
+                if self._last_lines.is_complete_chunk(file, text, chunk):
                     yield chunk
 
-    def _parsed(self, partition: str, text: RecordText) -> EventChunk:
+    def _parse_text(self, partition: str, text: RecordText) -> EventChunk:
         span = Span(partition, text.begin, text.end)
         return self._parser.parse_lines(span, text.offsets, text.data, text.rejected)

@@ -14,7 +14,7 @@ logger = logging.getLogger(__name__)
 _SHOWN_CHARS = 80
 
 
-class LastLines:
+class LastLinePolicy:
     """The policy for a file's last line if it has no newline. Such a line is read if it is a valid record.
 
     An invalid line may be half written. It is rejected if `are_final`, and otherwise left for a later read.
@@ -24,7 +24,7 @@ class LastLines:
         self._are_final = are_final
         self._reported: set[str] = set()
 
-    def count(self, file: DataFile, text: RecordText, chunk: EventChunk) -> bool:
+    def is_complete_chunk(self, file: DataFile, text: RecordText, chunk: EventChunk) -> bool:
         """Return False if `chunk` holds only a half-written last line, which should be read again later."""
         if text.ended or not chunk.rejected or self._are_final:
             return True

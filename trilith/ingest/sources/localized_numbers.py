@@ -72,12 +72,12 @@ class NumberNormalizer:
         groups = rf"\d{{1,3}}(?:{self._thousands}\d{{2,3}})*{self._thousands}\d{{3}}|"
         self._pattern = rf"^\s*[-+]?(?:{groups if self._thousands else ''}\d*)(?:{decimal}\d*)?(?:[eE][-+]?\d+)?\s*$"
 
-    def plain(self, chunk: EventChunk) -> EventChunk:
+    def normalize(self, chunk: EventChunk) -> EventChunk:
         """Return the chunk with normalized numbers."""
         if self._is_plain:
             return chunk
         columns = {
-            name: self._made_plain(column) if name in self._columns else column
+            name: self._normalize_column(column) if name in self._columns else column
             for name, column in zip(chunk.columns.schema.names, chunk.columns.columns, strict=True)
         }
         return replace(chunk, columns=pa.RecordBatch.from_pydict(columns))
@@ -89,11 +89,11 @@ class NumberNormalizer:
         for name in columns.schema.names:
             if name in self._columns and pa.types.is_string(columns[name].type):
                 texts = columns[name].slice(0, _LOOKED_AT).to_pylist()
-                advice = _advice([text for text in texts if text])
+                advice = _separator_advice([text for text in texts if text])
                 if advice:
                     raise SourceError(file.partition, 0, f"{name} {advice}")
 
-    def _made_plain(self, column: ArrowArray) -> ArrowArray:
+    def _normalize_column(self, column: ArrowArray) -> ArrowArray:
         if not pa.types.is_string(column.type):
             return column
         plain = column
@@ -111,7 +111,7 @@ class NumberNormalizer:
         return found
 
 
-def _advice(texts: list[str]) -> str | None:
+def _separator_advice(texts: list[str]) -> str | None:
     """Return advice on the separator settings that these numbers need, or None if they are plain."""
     kinds: Counter[str] = Counter()
     examples: dict[str, str] = {}

@@ -22,7 +22,7 @@ def partition_name(log: str, identity: str, first: int) -> str:
     return f"{log}@{identity}" + (f"+{first}" if first else "")
 
 
-def log_of(partition: str) -> tuple[str, int] | None:
+def parse_log_partition(partition: str) -> tuple[str, int] | None:
     """Parse a partition name into (log ID, first offset), or return None if it has another format."""
     found = _PARTITION.fullmatch(partition)
     return None if found is None else (found["identity"], int(found["first"] or 0))
@@ -44,13 +44,13 @@ class LogNames:
         """Assign a partition name to a log, unless it already has one."""
         self._names.setdefault(identity, partition_name(log, identity, first))
 
-    def keep_to(self, known: Collection[str]) -> None:
+    def reuse_names(self, known: Collection[str]) -> None:
         """Reuse the partition names from an earlier run, so that its saved offsets stay valid."""
         for partition in known:
-            found = log_of(partition)
+            found = parse_log_partition(partition)
             if found is not None and found[0] in self._names:
                 self._names[found[0]] = partition
 
-    def in_order(self) -> list[str]:
+    def sorted_names(self) -> list[str]:
         """Return all partition names in natural order."""
         return sorted(self._names.values(), key=natural_key)

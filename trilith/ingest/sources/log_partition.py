@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import concatenated
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import (
     CorruptSegmentError,
     CutShortError,
@@ -18,7 +18,7 @@ from trilith.ingest.errors import (
     SourceError,
 )
 from trilith.ingest.log.reader import LogCursor
-from trilith.ingest.sources.stored_columns import Selection
+from trilith.ingest.sources.stored_columns import ColumnSelector
 from trilith.ingest.stream.events import EventChunk, lost_chunks
 from trilith.ps.stream import Span
 
@@ -35,7 +35,7 @@ _FAULTS = (CorruptSegmentError, RecordsGoneError, OSError, pa.ArrowException)
 
 
 @dataclass(frozen=True, slots=True)
-class LogView:
+class LogReadSettings:
     """The settings for reading an event log. For `columns`, see ingest.sources.columnar.
 
     skip_lost: Skip deleted or corrupt records instead of raising an error.
@@ -52,30 +52,32 @@ class LogView:
 class LogPartition:
     """A reader of one event log as a source partition. Partition offset 0 is the log's offset `first`."""
 
-    def __init__(self, name: str, log: LogReader, first: int, begin: int, view: LogView) -> None:
+    def __init__(
+        self, name: str, log: LogReader, first: int, begin: int, view: LogReadSettings
+    ) -> None:
         self._name = name
         self._log = log
         self._first = first
         self._view = view
-        self._next = first + begin
-        self._cursor = LogCursor(log, self._next, is_timed=view.is_timed)
-        self._select = None if view.columns is None else Selection(view.columns)
+        self._next_offset = first + begin
+        self._cursor = LogCursor(log, self._next_offset, is_timed=view.is_timed)
+        self._select = None if view.columns is None else ColumnSelector(view.columns)
 
     @property
-    def next(self) -> int:
+    def next_offset(self) -> int:
         """The partition offset of the next record."""
-        return self._next - self._first
+        return self._next_offset - self._first
 
     def read_to(self, end: Watermark) -> Iterator[EventChunk]:
         """Yield chunks up to a watermark of the log.
 
         Raises SourceError at an unreadable record, after yielding the earlier ones.
         """
-        if self._next > end.end:
+        if self._next_offset > end.end:
             raise CutShortError(
-                self._name, self.next, str(self._log.folder), max(0, end.end - self._first)
+                self._name, self.next_offset, str(self._log.folder), max(0, end.end - self._first)
             )
-        while self._next < end.end:
+        while self._next_offset < end.end:
             failure = None
             held: list[pa.RecordBatch] = []
             rows = 0
@@ -83,58 +85,62 @@ class LogPartition:
                 for _, records in self._cursor.batches(end, self._view.chunk_rows):
                     columns = records if self._select is None else self._select(records)
                     if held and rows + columns.num_rows > self._view.chunk_rows:
-                        yield self._chunk(concatenated(held))
+                        yield self._build_chunk(concat_batches(held))
                         held, rows = [], 0
                     held.append(columns)
                     rows += columns.num_rows
                     if rows > self._view.chunk_rows:
                         for at in range(0, rows, self._view.chunk_rows):
-                            yield self._chunk(columns.slice(at, self._view.chunk_rows))
+                            yield self._build_chunk(columns.slice(at, self._view.chunk_rows))
                         held, rows = [], 0
             except _FAULTS as error:
                 failure = error
             if rows:
-                yield self._chunk(concatenated(held))
+                yield self._build_chunk(concat_batches(held))
             if failure is not None:
-                yield from self._skip(failure)
+                yield from self._skip_lost_records(failure)
 
     def close(self) -> None:
         self._cursor.close()
 
-    def _chunk(self, columns: pa.RecordBatch) -> EventChunk:
-        begin = self.next
-        self._next += columns.num_rows
+    def _build_chunk(self, columns: pa.RecordBatch) -> EventChunk:
+        begin = self.next_offset
+        self._next_offset += columns.num_rows
         return EventChunk(
-            Span(self._name, begin, self.next),
-            np.arange(begin, self.next),
+            Span(self._name, begin, self.next_offset),
+            np.arange(begin, self.next_offset),
             columns,
-            written_us=self._written_us(columns.num_rows),
+            written_us=self._write_times_us(columns.num_rows),
         )
 
-    def _written_us(self, rows: int) -> I64 | None:
+    def _write_times_us(self, rows: int) -> I64 | None:
         written = self._cursor.written
         if written is None:
             return None
         ends, times = np.array(written, np.int64).T
-        found: I64 = times[np.searchsorted(ends, np.arange(self._next - rows, self._next), "right")]
-        del written[: int(np.searchsorted(ends, self._next, "right"))]
+        found: I64 = times[
+            np.searchsorted(ends, np.arange(self._next_offset - rows, self._next_offset), "right")
+        ]
+        del written[: int(np.searchsorted(ends, self._next_offset, "right"))]
         return found
 
-    def _skip(self, error: Exception) -> Iterator[EventChunk]:
+    def _skip_lost_records(self, error: Exception) -> Iterator[EventChunk]:
         lost = 0
         is_lost = isinstance(error, CorruptSegmentError | RecordsGoneError)
         if self._view.skip_lost and is_lost and not isinstance(error, NewerSegmentError):
             lost = self._cursor.skip_lost()
         if not lost:
-            raise SourceError(self._name, self.next, f"{error}{_advice(error)}") from error
+            raise SourceError(
+                self._name, self.next_offset, f"{error}{_error_advice(error)}"
+            ) from error
         logger.warning("%s; skipping %d records", error, lost)
-        begin = self.next
+        begin = self.next_offset
         for chunk in lost_chunks(self._name, begin, begin + lost, self._view.columns or ()):
-            self._next = self._first + chunk.span.end
+            self._next_offset = self._first + chunk.span.end
             yield chunk
 
 
-def _advice(error: Exception) -> str:
+def _error_advice(error: Exception) -> str:
     if isinstance(error, RecordsGoneError):
         return "; keep records longer, or set source.on_lost: skip to resume at the oldest remaining record"
     if isinstance(error, CorruptSegmentError) and not isinstance(error, NewerSegmentError):

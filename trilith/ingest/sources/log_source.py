@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Literal
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import CorruptSegmentError, LogInUseError, SinkError, SourceError
 from trilith.ingest.log import local_writers
-from trilith.ingest.log.lease import NoWriter
-from trilith.ingest.log.reader import LogReader, is_log
+from trilith.ingest.log.lease import WriterExclusionLock
+from trilith.ingest.log.reader import LogReader, is_log_folder
 from trilith.ingest.log.retention import commit_offset
 from trilith.ingest.log.watermark import NAME as WATERMARK
 from trilith.ingest.log.writer import LogWriter
-from trilith.ingest.sources.log_names import LogNames, log_of
-from trilith.ingest.sources.log_partition import LogPartition, LogView
-from trilith.ingest.sources.stored_columns import column_names, locate
+from trilith.ingest.sources.log_names import LogNames, parse_log_partition
+from trilith.ingest.sources.log_partition import LogPartition, LogReadSettings
+from trilith.ingest.sources.stored_columns import column_names, find_column
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, PREVIEWED_RECORDS, quiet_chunk
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ _POLL_S, _SLOWEST_POLL_S, _IDLE_POLLS = 0.002, 0.02, 1_000
 _HELD_US = 180_000_000
 
 
-class WriterWatch:
+class WriterStallDetector:
     """A monitor that uses a log writer's heartbeats to detect that the writer has stalled. Not thread-safe.
 
     A writer that never sends heartbeats is assumed healthy. A log counts as complete if it has had no writer
@@ -41,21 +41,21 @@ class WriterWatch:
 
     def __init__(self, log: LogReader) -> None:
         self._log = log
-        self._first = self._heard = log.writer_heartbeat()
+        self._first_heartbeat = self._last_heartbeat = log.writer_heartbeat()
 
-    def is_silent(self) -> bool:
+    def is_stalled(self) -> bool:
         """Return whether the writer is stalled or recently gone, in which case more records may still arrive."""
         found = self._log.writer_heartbeat()
-        if not found[1] or found != self._heard:
-            self._heard = found
+        if not found[1] or found != self._last_heartbeat:
+            self._last_heartbeat = found
             return False
-        if local_writers.is_open(self._log.identity):
+        if local_writers.has_local_writer(self._log.identity):
             return True
-        with NoWriter(self._log.folder) as lock:
+        with WriterExclusionLock(self._log.folder) as lock:
             if not lock.is_held:
                 return True
         signed_us = (self._log.folder / WATERMARK).stat().st_mtime_ns // 1_000
-        return found != self._first and SystemClock().now_us() < signed_us + _HELD_US
+        return found != self._first_heartbeat and SystemClock().now_us() < signed_us + _HELD_US
 
 
 class LogSource:
@@ -78,12 +78,12 @@ class LogSource:
     ) -> None:
         """Open the logs. Raises SourceError if there is none or one cannot be opened.
 
-        columns: The columns to read, such as "user.id", or None for all. For further options, see LogView.
+        columns: The columns to read, such as "user.id", or None for all. For further options, see LogReadSettings.
         follow: Wait for new records, and create the log if it does not exist.
         begin: Where to start in a log that has not been read before.
         """
         self._path = path
-        self._view = LogView(
+        self._view = LogReadSettings(
             None if columns is None else tuple(columns), skip_lost, chunk_rows, is_timed
         )
         self.is_live = follow
@@ -93,38 +93,38 @@ class LogSource:
         self._logs: dict[str, LogReader] = {}
         self._names = LogNames()
         self._read_to: dict[str, tuple[int, int]] = {}
-        self._finding = threading.Lock()
+        self._discovery_lock = threading.Lock()
         self._empty_polls = 0
-        self._find()
+        self._discover_logs()
         if not self._logs and follow:
-            self._make_empty()
-            self._find()
+            self._create_empty_log()
+            self._discover_logs()
         if not self._logs:
             raise SourceError(path.name, 0, f"{path} holds no log; check the path")
 
     def partitions(self) -> Sequence[str]:
         """Return one partition per log. A followed folder may gain more logs."""
         if self.is_live:
-            self._find()
-        return self._names.in_order()
+            self._discover_logs()
+        return self._names.sorted_names()
 
     def logs(self) -> Sequence[LogReader]:
         return list(self._logs.values())
 
-    def recognise(self, known: Collection[str]) -> list[str]:
-        self._names.keep_to(known)
+    def match_partitions(self, known: Collection[str]) -> list[str]:
+        self._names.reuse_names(known)
         return []
 
-    def records(self, partition: str) -> int:
-        log, first = self._log(partition, 0)
+    def count_records(self, partition: str) -> int:
+        log, first = self._locate_partition(partition, 0)
         try:
-            return max(0, log.present_end().end - first)
+            return max(0, log.durable_end().end - first)
         except (CorruptSegmentError, OSError) as error:
             raise SourceError(partition, 0, str(error)) from error
 
-    def keep(self, consumer: str, positions: Mapping[str, int]) -> None:
+    def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
         for partition, offset in positions.items():
-            log, first = self._log(partition, offset)
+            log, first = self._locate_partition(partition, offset)
             commit_offset(log.folder, consumer, first + offset)
 
     def known_columns(self) -> list[str]:
@@ -140,29 +140,29 @@ class LogSource:
             found |= dict.fromkeys(
                 name
                 for name in self._view.columns or ()
-                if name not in found and any(locate(schema, name) for schema in schemas)
+                if name not in found and any(find_column(schema, name) for schema in schemas)
             )
         return list(found)
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         seen = 0
-        for chunk in self._reading(partition, 0, follow=False):
+        for chunk in self._read_chunks(partition, 0, follow=False):
             yield chunk
             seen += chunk.span.end - chunk.span.begin
             if seen >= PREVIEWED_RECORDS:
                 return
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        return self._reading(partition, begin, follow=self.is_live)
+        return self._read_chunks(partition, begin, follow=self.is_live)
 
     def wait(self, timeout_s: float) -> None:
         """Wait for records in the logs that this thread reads, or in any log if it reads none."""
         poll_s, thread = min(_POLL_S * len(self._logs), _SLOWEST_POLL_S), threading.get_ident()
         if self._empty_polls >= _IDLE_POLLS:
             poll_s = _SLOWEST_POLL_S
-        with local_writers.listening(self._awaited(thread)) as grown:
+        with local_writers.subscribe_to_appends(self._awaited_offsets(thread)) as grown:
             for _ in range(max(1, round(timeout_s / poll_s))):
-                ends = self._awaited(thread).items()
+                ends = self._awaited_offsets(thread).items()
                 if any(self._logs[identity].watermark().end > end for identity, end in ends):
                     self._empty_polls = 0
                     return
@@ -172,34 +172,34 @@ class LogSource:
                 self._empty_polls += 1
                 self._pause(min(poll_s, timeout_s))
 
-    def _awaited(self, thread: int) -> dict[str, int]:
+    def _awaited_offsets(self, thread: int) -> dict[str, int]:
         """Return the offset up to which each log that a thread waits for has been read, by log identity."""
         read_to = list(self._read_to.items())
         own = [entry for entry in read_to if entry[1][0] == thread] or read_to
         return {identity: end for identity, (_, end) in own}
 
-    def _reading(self, partition: str, begin: int, *, follow: bool) -> Iterator[EventChunk]:
-        log, first = self._log(partition, begin)
+    def _read_chunks(self, partition: str, begin: int, *, follow: bool) -> Iterator[EventChunk]:
+        log, first = self._locate_partition(partition, begin)
         records = LogPartition(partition, log, first, begin, self._view)
         try:
-            yield from records.read_to(log.present_end())
-            writer = WriterWatch(log)
+            yield from records.read_to(log.durable_end())
+            writer = WriterStallDetector(log)
             while follow:
-                self._read_to[log.identity] = (threading.get_ident(), first + records.next)
-                yield quiet_chunk(partition, records.next, is_silent=writer.is_silent())
+                self._read_to[log.identity] = (threading.get_ident(), first + records.next_offset)
+                yield quiet_chunk(partition, records.next_offset, is_silent=writer.is_stalled())
                 yield from records.read_to(log.watermark())
         except (CorruptSegmentError, OSError) as error:
-            raise SourceError(partition, records.next, str(error)) from error
+            raise SourceError(partition, records.next_offset, str(error)) from error
         finally:
             records.close()
             if follow:
                 self._read_to.pop(log.identity, None)
 
-    def _log(self, partition: str, begin: int) -> tuple[LogReader, int]:
+    def _locate_partition(self, partition: str, begin: int) -> tuple[LogReader, int]:
         """Return a partition's log, and the log offset of the partition's first record."""
-        found = log_of(partition)
+        found = parse_log_partition(partition)
         if found is not None and found[0] not in self._logs:
-            self._find()
+            self._discover_logs()
         if found is None or found[0] not in self._logs:
             raise SourceError(
                 partition,
@@ -209,27 +209,27 @@ class LogSource:
         identity, first = found
         return self._logs[identity], first
 
-    def _find(self) -> None:
-        with self._finding:
-            self._open_new({log.folder for log in self._logs.values()})
+    def _discover_logs(self) -> None:
+        with self._discovery_lock:
+            self._open_new_logs({log.folder for log in self._logs.values()})
 
-    def _open_new(self, known: Collection[Path]) -> None:
+    def _open_new_logs(self, known: Collection[Path]) -> None:
         try:
             inside = self._path.iterdir() if self._path.is_dir() else ()
             for folder in [self._path, *(path for path in inside if path.name.isdecimal())]:
-                if folder not in known and is_log(folder):
+                if folder not in known and is_log_folder(folder):
                     log = LogReader(folder)
                     # A log that was added since this source opened holds only new records.
-                    first = log.first if known else self._begin_of(log)
+                    first = log.first_offset if known else self._start_offset(log)
                     self._names.add(folder.name, log.identity, first)
                     self._logs[log.identity] = log
         except (CorruptSegmentError, OSError) as error:
             raise SourceError(self._path.name, 0, str(error)) from error
 
-    def _begin_of(self, log: LogReader) -> int:
-        return log.first if self._begin == "beginning" else log.present_end().end
+    def _start_offset(self, log: LogReader) -> int:
+        return log.first_offset if self._begin == "beginning" else log.durable_end().end
 
-    def _make_empty(self) -> None:
+    def _create_empty_log(self) -> None:
         """Create an empty log, which a later writer will append to."""
         try:
             LogWriter(self._path, SystemClock()).close()

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 import xxhash
 
-from trilith.ingest.arrow import one_batch
-from trilith.ingest.sources.stored_columns import locate, project, undecodable_rows
+from trilith.ingest.arrow import table_to_batch
+from trilith.ingest.sources.stored_columns import find_column, project, undecodable_rows
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, reject_rows
 from trilith.ps.stream import Span
 
@@ -28,7 +28,7 @@ class MemorySource:
 
     def __init__(self, table: pa.Table, columns: Iterable[str]) -> None:
         self.table, schema = table, table.schema
-        self._paths = {name: path for name in columns if (path := locate(schema, name))}
+        self._paths = {name: path for name in columns if (path := find_column(schema, name))}
         self._name: str | None = None
 
     @property
@@ -36,7 +36,7 @@ class MemorySource:
         if self._name is None:
             digest = xxhash.xxh3_64()
             for at in range(0, self.table.num_rows, DEFAULT_CHUNK_ROWS):
-                digest.update(memoryview(self._rows(at).serialize()))
+                digest.update(memoryview(self._batch_at(at).serialize()))
             self._name = TABLE_PREFIX + digest.hexdigest()
         return self._name
 
@@ -49,14 +49,14 @@ class MemorySource:
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         for at in range(begin, self.table.num_rows, DEFAULT_CHUNK_ROWS):
-            rows = self._rows(at)
+            rows = self._batch_at(at)
             span = Span(partition, at, at + rows.num_rows)
-            chunk = EventChunk(span, np.arange(span.begin, span.end), self.selected(rows))
+            chunk = EventChunk(span, np.arange(span.begin, span.end), self.select_columns(rows))
             yield reject_rows(chunk, undecodable_rows(rows))
 
-    def selected(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+    def select_columns(self, rows: pa.RecordBatch) -> pa.RecordBatch:
         """Return the columns to read of some of the table's rows."""
         return project(rows, [*self._paths.values()], [*self._paths]) if self._paths else rows
 
-    def _rows(self, begin: int) -> pa.RecordBatch:
-        return one_batch(self.table.slice(begin, DEFAULT_CHUNK_ROWS))
+    def _batch_at(self, begin: int) -> pa.RecordBatch:
+        return table_to_batch(self.table.slice(begin, DEFAULT_CHUNK_ROWS))

@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.constant_columns import path_values
+from trilith.ingest.sources.constant_columns import hive_values
 from trilith.ingest.sources.content import BrokenStreamError, TextContent
 from trilith.ingest.sources.jsonl import JsonLinesReader
 
@@ -22,7 +22,7 @@ _SAMPLED_FILES = 8
 _SEARCHED_BYTES = 2 << 30
 
 
-def missing_columns(
+def find_missing_columns(
     files: Sequence[DataFile], reader: Reader, wanted: Iterable[str]
 ) -> tuple[Sequence[str], Sequence[str]]:
     """Return the wanted columns that no file or file path has, and the column names that exist.
@@ -38,16 +38,16 @@ def missing_columns(
             names = reader.columns(file)
         except SourceError:  # reported when the file is read
             continue
-        known |= dict.fromkeys([*names, *path_values(file.path)] if names else names)
+        known |= dict.fromkeys([*names, *hive_values(file.path)] if names else names)
         missing = [name for name in missing if name not in known]
         if not missing:
             break
     if is_json and missing:
-        missing = _never_mentioned(files, missing)
+        missing = _names_absent_from_files(files, missing)
     return (missing if known else ()), list(known)
 
 
-def _never_mentioned(files: Sequence[DataFile], names: list[str]) -> list[str]:
+def _names_absent_from_files(files: Sequence[DataFile], names: list[str]) -> list[str]:
     needles = {
         name: (
             json.dumps(last).encode(),

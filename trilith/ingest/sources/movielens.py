@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.ingest.arrow import concatenated
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_text import DelimitedFormat
@@ -43,16 +43,16 @@ def open_movielens(path: str, *, order_by: str | None = "timestamp") -> Source:
     path: `ratings.dat` of the 1M and 10M sets, or `*.inter` of the 100K set, plain or compressed.
     order_by: The column to sort by. None streams the file in its own order, which is by user.
     """
-    file = _only_file(path)
+    file = _require_single_file(path)
     if ".inter" in file.suffixes:
         ratings = DelimitedFormat("\t", columns=_RATINGS, quote=None)
-        attributes = _atomic_attributes(file)
+        attributes = _read_atomic_attributes(file)
     else:
-        ratings = _double_colon(_RATINGS)
-        users = _read_beside(file, "users.dat", _double_colon(_USERS, "latin-1"))
+        ratings = _double_colon_format(_RATINGS)
+        users = _read_sibling_table(file, "users.dat", _double_colon_format(_USERS, "latin-1"))
         attributes = [LookupTable("user_id", users)] if users is not None else []
-        attributes += _movies(file, "latin-1")
-    return _ratings(file, ratings, attributes, order_by)
+        attributes += _read_movies(file, "latin-1")
+    return _open_ratings(file, ratings, attributes, order_by)
 
 
 def open_movietweetings(path: str, *, order_by: str | None = "timestamp") -> Source:
@@ -60,12 +60,12 @@ def open_movietweetings(path: str, *, order_by: str | None = "timestamp") -> Sou
 
     The columns are those of open_movielens without user attributes, since users.dat has only Twitter IDs.
     """
-    file = _only_file(path)
-    movies = _movies(file, "utf-8")
-    return _ratings(file, _double_colon(_RATINGS), movies, order_by)
+    file = _require_single_file(path)
+    movies = _read_movies(file, "utf-8")
+    return _open_ratings(file, _double_colon_format(_RATINGS), movies, order_by)
 
 
-def _ratings(
+def _open_ratings(
     file: DataFile, ratings: DelimitedFormat, attributes: list[LookupTable], order_by: str | None
 ) -> Source:
     reader: Reader = DelimitedReader(ratings)
@@ -74,27 +74,27 @@ def _ratings(
     return FileSource([file], JoinedReader(reader, attributes) if attributes else reader)
 
 
-def _movies(ratings: DataFile, encoding: str) -> list[LookupTable]:
+def _read_movies(ratings: DataFile, encoding: str) -> list[LookupTable]:
     """Read movies.dat, whose lines are "id::Title (year)::Genre|Genre"."""
-    stored = _read_beside(ratings, "movies.dat", _double_colon(_MOVIES, encoding))
+    stored = _read_sibling_table(ratings, "movies.dat", _double_colon_format(_MOVIES, encoding))
     if stored is None:
         return []
-    titles = [_title_and_year(str(title)) for title in stored["title"].to_pylist()]
+    titles = [_split_title_and_year(str(title)) for title in stored["title"].to_pylist()]
     genres = [str(names).split("|") for names in stored["genres"].to_pylist()]
     return [_movie_attributes(stored, [t for t, _ in titles], [y for _, y in titles], genres)]
 
 
-def _atomic_attributes(ratings: DataFile) -> list[LookupTable]:
+def _read_atomic_attributes(ratings: DataFile) -> list[LookupTable]:
     """Read NAME.user and NAME.item next to NAME.inter, with typed headers and space-separated genres."""
     name = PurePosixPath(ratings.path).name.partition(".inter")[0]
     atomic = DelimitedFormat("\t", quote=None, typed_header=True)
     attributes: list[LookupTable] = []
     user_columns = ("user_id", "gender", "age", "occupation", "zip_code")
-    users = _read_beside(ratings, f"{name}.user", atomic, select=user_columns)
+    users = _read_sibling_table(ratings, f"{name}.user", atomic, select=user_columns)
     if users is not None:
         attributes.append(LookupTable("user_id", users.rename_columns(list(_USERS))))
     movie_columns = ("movie_id", "movie_title", "release_year", "class")
-    movies = _read_beside(ratings, f"{name}.item", atomic, select=movie_columns)
+    movies = _read_sibling_table(ratings, f"{name}.item", atomic, select=movie_columns)
     if movies is not None:
         titles = [str(title) for title in movies["movie_title"].to_pylist()]
         years = [str(year) or None for year in movies["release_year"].to_pylist()]
@@ -115,20 +115,20 @@ def _movie_attributes(
     return LookupTable("movie_id", pa.RecordBatch.from_pydict(columns))
 
 
-def _read_beside(
+def _read_sibling_table(
     file: DataFile, name: str, file_format: DelimitedFormat, select: Sequence[str] | None = None
 ) -> pa.RecordBatch | None:
     """Read the whole table called `name` in the folder of `file`, or return None if it is missing."""
-    beside = file.beside(name)
+    beside = file.find_sibling(name)
     if beside is None:
         return None
     chunks = list(DelimitedReader(file_format, select=select).read(beside, 0))
     for bad in (bad for chunk in chunks for bad in chunk.rejected):
         _log.warning("%s: record %d is ignored: %s", beside.path, bad.offset, bad.reason)
-    return concatenated([chunk.columns for chunk in chunks]) if chunks else None
+    return concat_batches([chunk.columns for chunk in chunks]) if chunks else None
 
 
-def _only_file(path: str) -> DataFile:
+def _require_single_file(path: str) -> DataFile:
     files = find_files(path)
     if len(files) > 1:
         raise SourceError(
@@ -137,11 +137,11 @@ def _only_file(path: str) -> DataFile:
     return files[0]
 
 
-def _double_colon(columns: Sequence[str], encoding: str = "utf-8") -> DelimitedFormat:
+def _double_colon_format(columns: Sequence[str], encoding: str = "utf-8") -> DelimitedFormat:
     return DelimitedFormat("::", columns=columns, header=False, quote=None, encoding=encoding)
 
 
-def _title_and_year(text: str) -> tuple[str, str | None]:
+def _split_title_and_year(text: str) -> tuple[str, str | None]:
     match = _TITLE_AND_YEAR.match(text)
     return (match[1], match[2]) if match else (text, None)
 

@@ -39,7 +39,7 @@ class ObjectLines:
         self.are_own = False
         self._first_member = _FIRST_MEMBER
 
-    def lines(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
+    def to_json_lines(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
         """Yield the text as chunks of JSON lines. An empty chunk means an idle file and is passed through."""
         head = b""
         for block in blocks:
@@ -47,11 +47,11 @@ class ObjectLines:
                 yield block
                 continue
             head += block
-            has_lines = _has_lines(head)
+            has_lines = _is_json_lines(head)
             if has_lines is None and len(head) <= self._most_bytes:
                 continue
             if has_lines is False:
-                yield from self._rewritten(head, blocks)
+                yield from self._rewrite_as_lines(head, blocks)
                 return
             self.are_own = True
             yield head
@@ -60,7 +60,7 @@ class ObjectLines:
         if head.strip(_BETWEEN):
             yield head
 
-    def _rewritten(self, head: bytes, blocks: Iterator[bytes]) -> Iterator[bytes]:
+    def _rewrite_as_lines(self, head: bytes, blocks: Iterator[bytes]) -> Iterator[bytes]:
         found = _FIRST_MEMBER.search(head)
         if found is not None:
             self._first_member = re.compile(rb"\{\s*" + re.escape(found[1]))
@@ -74,9 +74,9 @@ class ObjectLines:
             if is_lost:
                 data = data[-_MOST_NAME_BYTES:]
             else:
-                lines, data = _complete(data)
+                lines, data = _split_complete_objects(data)
                 if len(data) > self._most_bytes:
-                    more, data = self._without_damage(data)
+                    more, data = self._split_damaged_text(data)
                     lines += more
                     is_lost = len(data) > self._most_bytes
                     if is_lost:
@@ -90,26 +90,26 @@ class ObjectLines:
             else:
                 break
         if data and not is_lost:
-            lines, data = self._without_damage(data)
+            lines, data = self._split_damaged_text(data)
             yield lines + data
 
-    def _without_damage(self, data: bytes) -> tuple[bytes, bytes]:
+    def _split_damaged_text(self, data: bytes) -> tuple[bytes, bytes]:
         begins = [found.start() for found in self._first_member.finditer(data, 1)]
         cuts = [0, *begins]
         return b"".join(data[a:b] + b"\n" for a, b in pairwise(cuts)), data[cuts[-1] :]
 
 
-def json_records(blocks: Iterator[bytes], most_bytes: int = 64 << 20) -> Iterator[bytes]:
+def iter_json_records(blocks: Iterator[bytes], most_bytes: int = 64 << 20) -> Iterator[bytes]:
     """Yield each record of a JSON text as soon as it is complete, skipping blank lines."""
     rest = b""
-    for block in ObjectLines(most_bytes).lines(blocks):
+    for block in ObjectLines(most_bytes).to_json_lines(blocks):
         *lines, rest = (rest + block).split(b"\n")
         yield from filter(bytes.strip, lines)
     if rest.strip():
         yield rest
 
 
-def _has_lines(head: bytes) -> bool | None:
+def _is_json_lines(head: bytes) -> bool | None:
     """Return whether a file that starts with `head` is in JSON lines format, or None if `head` is too short."""
     text = head.lstrip()
     line, end, others = text.partition(b"\n")
@@ -149,11 +149,11 @@ def _object_end(text: bytes) -> tuple[int | None, bool]:
         return None, False
 
 
-def _complete(data: bytes) -> tuple[bytes, bytes]:
+def _split_complete_objects(data: bytes) -> tuple[bytes, bytes]:
     """Return the complete objects and any stray text between them as lines, and the remaining data."""
     found = []
     at = 0
-    for begin, end in zip(*_outermost(data), strict=False):
+    for begin, end in zip(*_top_level_spans(data), strict=False):
         if between := data[at:begin].strip(_BETWEEN):
             found.append(between)
         at = end + 1
@@ -163,12 +163,12 @@ def _complete(data: bytes) -> tuple[bytes, bytes]:
     return b"\n".join(found), data[at:].lstrip(_BETWEEN)
 
 
-def _outermost(data: bytes) -> tuple[list[int], list[int]]:
+def _top_level_spans(data: bytes) -> tuple[list[int], list[int]]:
     """Return the starts and ends of the top-level objects. The last may have no end."""
     raw = np.frombuffer(data, np.uint8)
     quotes = np.flatnonzero(raw == _QUOTE)
     if b'\\"' in data:
-        quotes = quotes[~_are_escaped(raw, quotes)]
+        quotes = quotes[~_escaped_quote_mask(raw, quotes)]
     braces = np.flatnonzero((raw == _OPENS) | (raw == _CLOSES))
     braces = braces[np.searchsorted(quotes, braces) % 2 == 0]
     opens = raw[braces] == _OPENS
@@ -180,7 +180,7 @@ def _outermost(data: bytes) -> tuple[list[int], list[int]]:
     return begins.tolist(), braces[~opens & (before == 1)].tolist()
 
 
-def _are_escaped(raw: U8, quotes: I64) -> Bool:
+def _escaped_quote_mask(raw: U8, quotes: I64) -> Bool:
     others = np.where(raw == _BACKSLASH, -1, np.arange(len(raw)))
     last = np.maximum.accumulate(others)[quotes - 1]
     are_odd: Bool = (quotes - 1 - last) % 2 == 1

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.ingest.arrow import arrow_array, concatenated
+from trilith.ingest.arrow import arrow_array, concat_batches
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.sources.parts import PartReader
 from trilith.ingest.stream.event_times import readable_times
@@ -20,8 +20,8 @@ from trilith.ingest.stream.events import (
     count_records,
     reject_rows,
 )
-from trilith.model.columns.times import ISO, times_of
-from trilith.model.columns.values import shown
+from trilith.model.columns.times import ISO, parse_times
+from trilith.model.columns.values import format_scalar
 from trilith.model.features.rows import InputRows
 from trilith.ps.stream import Span
 
@@ -78,7 +78,7 @@ class OrderedReader:
             return
         if not chunks:
             raise CutShortError(file.partition, begin, str(file), 0)
-        columns, rejected, order = self._sorted(file, chunks)
+        columns, rejected, order = self._sort_records(file, chunks)
         n, total = columns.num_rows, chunks[-1].span.end
         if begin > total:
             raise CutShortError(file.partition, begin, str(file), total)
@@ -95,14 +95,14 @@ class OrderedReader:
                 order=order,
             )
 
-    def count(self, file: DataFile) -> int:
+    def count_records(self, file: DataFile) -> int:
         records = count_records(lambda at: self._reader.read(file, at), default=0)
         end = max(0, records - 1)  # the last record may still be incomplete
         for chunk in self._reader.read(file, end):
             end = chunk.span.end
         return end
 
-    def was_learned_in_place(self, file: DataFile, records: int, until_us: int) -> bool:
+    def was_trained_unsorted(self, file: DataFile, records: int, until_us: int) -> bool:
         """Return whether the first `records` records were trained on in file order, judging by event times."""
         if self._event_time is None:
             return False
@@ -115,14 +115,14 @@ class OrderedReader:
                 break
         return True
 
-    def _sorted(
+    def _sort_records(
         self, file: DataFile, chunks: list[EventChunk]
     ) -> tuple[pa.RecordBatch, list[RejectedRecord], I64]:
         """Return the sorted rows, the rejected records, and the earlier offsets of both."""
         whole = EventChunk(
             Span(file.partition, 0, chunks[-1].span.end),
             np.concatenate([chunk.offsets for chunk in chunks]),
-            concatenated([chunk.columns for chunk in chunks]),
+            concat_batches([chunk.columns for chunk in chunks]),
             [record for chunk in chunks for record in chunk.rejected],
         )
         if self._by not in whole.columns.schema.names:
@@ -130,8 +130,8 @@ class OrderedReader:
             raise SourceError(
                 file.partition, 0, f"no column {self._by!r} to order by; there are {names}"
             )
-        keys, unusable = self._keys(whole.columns)
-        values = {row: shown(whole.columns[self._by][row]) for row in unusable}
+        keys, unusable = self._sort_keys(whole.columns)
+        values = {row: format_scalar(whole.columns[self._by][row]) for row in unusable}
         usable_only = reject_rows(whole, unusable, values)
         usable = np.ones(len(keys), np.bool_)
         usable[list(unusable)] = False
@@ -150,9 +150,9 @@ class OrderedReader:
         before = np.append(usable_only.offsets[order.to_numpy()], last)
         return usable_only.columns.take(order), rejected, before
 
-    def _keys(self, columns: pa.RecordBatch) -> tuple[ArrowArray, Mapping[int, str]]:
+    def _sort_keys(self, columns: pa.RecordBatch) -> tuple[ArrowArray, Mapping[int, str]]:
         if self._event_time is None:
-            keys, usable = _comparable(columns[self._by])
+            keys, usable = _to_sortable(columns[self._by])
             nothing = f"{self._by} has no value to order by"
             return keys, dict.fromkeys(np.flatnonzero(~usable).tolist(), nothing)
         rows = InputRows(columns, np.empty(0, np.int64))
@@ -163,22 +163,22 @@ class OrderedReader:
         return self._reader.columns(file)
 
 
-def _comparable(column: ArrowArray) -> tuple[ArrowArray, Bool]:
+def _to_sortable(column: ArrowArray) -> tuple[ArrowArray, Bool]:
     """Return the column in a type that sorts correctly, and a mask of its usable values."""
     kind = column.type
     if pa.types.is_string(kind) or pa.types.is_large_string(kind):
-        return _comparable_text(column)
+        return _text_to_sortable(column)
     usable = _as_mask(pc.is_valid(column))
     if pa.types.is_floating(kind):
         usable &= ~_as_mask(pc.is_nan(column))
     return column, usable
 
 
-def _comparable_text(column: ArrowArray) -> tuple[ArrowArray, Bool]:
+def _text_to_sortable(column: ArrowArray) -> tuple[ArrowArray, Bool]:
     numeric = pc.match_substring_regex(column, _NUMBER)
     are_numbers = _as_mask(numeric)
     if 2 * are_numbers.sum() < len(column):
-        times = times_of(column, ISO)
+        times = parse_times(column, ISO)
         are_times = times >= 0
         if 2 * are_times.sum() >= len(column):
             return arrow_array(times), are_times

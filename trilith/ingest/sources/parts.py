@@ -36,32 +36,32 @@ class FilePart:
     end: int | None = None
 
     @classmethod
-    def named(cls, partition: str) -> Self:
+    def from_name(cls, partition: str) -> Self:
         found = _NAME.fullmatch(partition)
         if found is None:
             return cls(partition)
         return cls(found["file"], int(found["first"]), int(found["end"]) if found["end"] else None)
 
     @property
-    def is_whole(self) -> bool:
+    def is_whole_file(self) -> bool:
         """Whether this record range covers the whole file, however long the file grows."""
         return self.first == 0 and self.end is None
 
     @property
     def name(self) -> str:
         end = "" if self.end is None else self.end
-        return self.file if self.is_whole else f"{self.file}~{self.first}-{end}"
+        return self.file if self.is_whole_file else f"{self.file}~{self.first}-{end}"
 
 
 @runtime_checkable
-class SortsFiles(Reader, Protocol):
+class SortingReader(Reader, Protocol):
     """A reader that sorts a file's records. Its offsets stay valid only while the set of records is fixed."""
 
-    def count(self, file: DataFile) -> int:
+    def count_records(self, file: DataFile) -> int:
         """Return a file's current record count. Raises ingest.errors.SourceError if it is corrupt."""
         ...
 
-    def was_learned_in_place(self, file: DataFile, records: int, until_us: int) -> bool:
+    def was_trained_unsorted(self, file: DataFile, records: int, until_us: int) -> bool:
         """Return whether an earlier run trained on the first `records` records without sorting them.
 
         `until_us` is the latest event time that was trained on.
@@ -82,22 +82,22 @@ class ResumableSource(Protocol):
         ...
 
 
-def resume(source: Source, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+def resume_source(source: Source, learned: Mapping[str, int], event_ts_us: int | None) -> None:
     if isinstance(source, ResumableSource):
         source.resume(learned, event_ts_us)
 
 
-def parts_in_order(
+def unsorted_file_parts(
     file: str, known: Iterable[FilePart], learned: Mapping[str, int]
 ) -> Sequence[FilePart]:
     """Return the record ranges to read from an unsorted file: unfinished ones, then the rest of the file."""
-    closed, last = _closed(known)
+    closed, last = _split_closed_and_open(known)
     if last is None:
         last = FilePart(file, max((part.end or 0 for part in closed), default=0))
-    return [*_left(closed, learned), last]
+    return [*_unfinished_parts(closed, learned), last]
 
 
-def parts_sorted(
+def sorted_file_parts(
     file: str,
     known: Iterable[FilePart],
     learned: Mapping[str, int],
@@ -108,20 +108,20 @@ def parts_sorted(
 
     `known` lists the ranges that earlier runs used, and `learned` the offset that training reached in each.
     """
-    closed, last = _closed(known)
+    closed, last = _split_closed_and_open(known)
     end = max((part.end or 0 for part in closed), default=0)
     if last is not None:
         done = learned.get(last.name, 0)
         if not done or not was_learned_in_place(last, done):
-            return [*_left(closed, learned), last]
+            return [*_unfinished_parts(closed, learned), last]
         end = last.first + done
     there = count()
     if there > end or not closed or last is not None:
-        return [*_left(closed, learned), FilePart(file, end, max(there, end))]
-    return _left(closed, learned) or closed[-1:]
+        return [*_unfinished_parts(closed, learned), FilePart(file, end, max(there, end))]
+    return _unfinished_parts(closed, learned) or closed[-1:]
 
 
-def _closed(known: Iterable[FilePart]) -> tuple[list[FilePart], FilePart | None]:
+def _split_closed_and_open(known: Iterable[FilePart]) -> tuple[list[FilePart], FilePart | None]:
     parts = sorted(known, key=lambda part: part.first)
     closed = [part for part in parts if part.end is not None]
     last = next((part for part in reversed(parts) if part.end is None), None)
@@ -130,7 +130,7 @@ def _closed(known: Iterable[FilePart]) -> tuple[list[FilePart], FilePart | None]
     return closed, last
 
 
-def _left(closed: Iterable[FilePart], learned: Mapping[str, int]) -> list[FilePart]:
+def _unfinished_parts(closed: Iterable[FilePart], learned: Mapping[str, int]) -> list[FilePart]:
     return [part for part in closed if learned.get(part.name, 0) < (part.end or 0) - part.first]
 
 
@@ -144,15 +144,19 @@ class PartReader:
         return self._reader.columns(file)
 
     def head(self, file: DataFile) -> EventChunk | None:
-        if FilePart.named(file.partition).is_whole:
+        if FilePart.from_name(file.partition).is_whole_file:
             return self._reader.head(file)
         return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        part = FilePart.named(file.partition)
-        return self._reader.read(file, begin) if part.is_whole else self._read(file, part, begin)
+        part = FilePart.from_name(file.partition)
+        return (
+            self._reader.read(file, begin)
+            if part.is_whole_file
+            else self._read_part(file, part, begin)
+        )
 
-    def _read(self, file: DataFile, part: FilePart, begin: int) -> Iterator[EventChunk]:
+    def _read_part(self, file: DataFile, part: FilePart, begin: int) -> Iterator[EventChunk]:
         size = None if part.end is None else part.end - part.first
         if size is not None and begin >= size:
             if begin > size:
@@ -160,9 +164,9 @@ class PartReader:
             return
         try:
             for chunk in self._reader.read(file, part.first + begin):
-                found = _moved(chunk, part.first)
+                found = _shift_offsets(chunk, part.first)
                 if size is not None and found.span.end >= size:
-                    yield _up_to(found, size)
+                    yield _truncate_chunk(found, size)
                     return
                 yield found
         except CutShortError as error:
@@ -170,7 +174,7 @@ class PartReader:
             raise CutShortError(file.partition, begin, str(file), there) from error
 
 
-def _moved(chunk: EventChunk, first: int) -> EventChunk:
+def _shift_offsets(chunk: EventChunk, first: int) -> EventChunk:
     span = chunk.span
     return replace(
         chunk,
@@ -180,7 +184,7 @@ def _moved(chunk: EventChunk, first: int) -> EventChunk:
     )
 
 
-def _up_to(chunk: EventChunk, end: int) -> EventChunk:
+def _truncate_chunk(chunk: EventChunk, end: int) -> EventChunk:
     if chunk.span.end == end:
         return chunk
     rows = int((chunk.offsets < end).sum())

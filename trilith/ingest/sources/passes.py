@@ -10,7 +10,7 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from trilith.ingest.stream.events import preview
-from trilith.ingest.stream.offset_ranges import union
+from trilith.ingest.stream.offset_ranges import union_ranges
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -30,13 +30,13 @@ def name_in_pass(partition: str, number: int) -> str:
     return f"{partition}#{'labels' if number == LABELS else number}" if number else partition
 
 
-def pass_of(name: str) -> int:
+def pass_number(name: str) -> int:
     """Return the number of the pass that a partition name belongs to."""
     found = _LATER.fullmatch(name)
     return 0 if found is None else LABELS if found[2] == "labels" else int(found[2])
 
 
-def name_in_source(name: str) -> str:
+def strip_pass_suffix(name: str) -> str:
     """Return a partition name without its pass suffix."""
     found = _LATER.fullmatch(name)
     return found[1] if found else name
@@ -47,7 +47,7 @@ def positions_in_all_passes(positions: Mapping[str, int], passes: int) -> dict[s
     return {
         name: min(positions.get(name_in_pass(name, number), 0) for number in range(passes))
         for name in positions
-        if pass_of(name) == 0
+        if pass_number(name) == 0
     }
 
 
@@ -64,7 +64,7 @@ def skips_in_pass(skips: Skips, number: int) -> Skips:
     if number == 0:
         return skips
     renamed = {name_in_pass(partition, number): ranges for partition, ranges in skips.items()}
-    return union(skips, renamed)
+    return union_ranges(skips, renamed)
 
 
 class SourcePass:

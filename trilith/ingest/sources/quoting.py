@@ -40,28 +40,28 @@ class FieldRewriter:
             )
         )
 
-    def may_change(self, text: bytes) -> bool:
+    def may_need_rewrite(self, text: bytes) -> bool:
         """Return whether any record in a text may need rewriting."""
         if self._is_spaced and self._quote in text:
             return True
         return b"\\" in text and (b"\\" + self._quote in text or b"\\" + self._delimiter in text)
 
-    def rewritten(self, record: bytes) -> bytes:
+    def rewrite(self, record: bytes) -> bytes:
         """Return a record, with its line end, in which doubled quotes are the only escapes."""
-        if not self.may_change(record):
+        if not self.may_need_rewrite(record):
             return record
         line = record.rstrip(b"\r\n")
-        fields = self._fields(line, self._doubled, are_escaped=False)
+        fields = self._split_fields(line, self._doubled, are_escaped=False)
         if fields is not None and not self._is_spaced:
             return record
-        fields = fields or self._fields(line, self._escaped, are_escaped=True)
+        fields = fields or self._split_fields(line, self._escaped, are_escaped=True)
         if fields is None:
             return record
         mark = self._quote
         quoted = (mark + field.replace(mark, mark * 2) + mark for field in fields)
         return self._delimiter.join(quoted) + b"\n"
 
-    def _fields(
+    def _split_fields(
         self, line: bytes, pattern: re.Pattern[bytes], *, are_escaped: bool
     ) -> list[bytes] | None:
         fields: list[bytes] = []
@@ -71,9 +71,9 @@ class FieldRewriter:
             if not are_escaped:
                 field = body.replace(self._quote * 2, self._quote) if plain is None else plain
             elif plain is None:
-                field = self._in_quotes.sub(_without_escape, body)
+                field = self._in_quotes.sub(_unescape_match, body)
             else:
-                field = self._in_plain.sub(_without_escape, plain)
+                field = self._in_plain.sub(_unescape_match, plain)
             fields.append(field)
             at = found.end() + 1
             if at > len(line):
@@ -83,14 +83,14 @@ class FieldRewriter:
         return None
 
 
-def _without_escape(found: re.Match[bytes]) -> bytes:
+def _unescape_match(found: re.Match[bytes]) -> bytes:
     backslashes, sign, *doubled = found.groups()
     if backslashes is None:
         return bytes(doubled[0])
     return bytes(backslashes[: len(backslashes) // 2] + sign)
 
 
-def record_ends(
+def find_record_ends(
     data: bytes, ends: I64, quote: str, delimiter: str, *, is_whole: bool = False
 ) -> I64:
     """Return the positions of the newlines that end a CSV record, excluding those inside quoted values.
@@ -103,7 +103,7 @@ def record_ends(
     before = np.searchsorted(quotes, ends)
     odd = np.flatnonzero(np.diff(before, prepend=0) % 2).tolist()
     is_end = np.ones(len(ends), np.bool_)
-    record, opened = _patterns(quote, delimiter)
+    record, opened = _compile_patterns(quote, delimiter)
     lines = iter(enumerate(odd, start=1))
     for following, first in lines:
         begin = int(ends[first - 1]) + 1 if first else 0
@@ -121,7 +121,7 @@ def record_ends(
 
 
 @lru_cache(maxsize=8)
-def _patterns(quote: str, delimiter: str) -> tuple[re.Pattern[bytes], re.Pattern[bytes]]:
+def _compile_patterns(quote: str, delimiter: str) -> tuple[re.Pattern[bytes], re.Pattern[bytes]]:
     mark, sign = re.escape(quote.encode()), re.escape(delimiter.encode())
     opened = rb" *+%b(?:[^%b]|%b%b)*+" % (mark, mark, mark, mark)
     field = rb"(?:%b%b[ \r]*+|(?! *%b)[^%b\n]*+)" % (opened, mark, mark, sign)

@@ -20,8 +20,8 @@ from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.sources.columnar import (
     ColumnarReader,
     ParquetTable,
-    batch_rows,
     parquet_columns,
+    rows_per_batch,
 )
 from trilith.ingest.sources.files import READ_ERRORS
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
@@ -38,7 +38,7 @@ _TASK_BYTES = 32 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class _Group:
+class _RowGroup:
     """A Parquet row group: its index, first row, row count and decoded size."""
 
     number: int
@@ -86,19 +86,19 @@ class _DistributedTable(ParquetTable):
         import ray
 
         groups = [
-            _Group(number, first, group.num_rows, group.total_byte_size)
-            for number, first, group in self.groups(begin)
+            _RowGroup(number, first, group.num_rows, group.total_byte_size)
+            for number, first, group in self.row_groups(begin)
         ]
         select = parquet_columns(self.schema, paths)
-        with closing(_tables(self._data_file, select, groups)) as tables:
+        with closing(_read_row_groups(self._data_file, select, groups)) as tables:
             try:
-                yield from _recut(tables, groups)
+                yield from _rebatch(tables, groups)
             except ray.exceptions.RayError as error:
                 raise _as_source_error(self._data_file, begin, error) from error
 
 
-def _tables(
-    file: DataFile, select: list[str] | None, groups: list[_Group]
+def _read_row_groups(
+    file: DataFile, select: list[str] | None, groups: list[_RowGroup]
 ) -> Generator[pa.Table, None, None]:
     """Yield the rows of the groups in order, in tables whose size Ray Data chooses."""
     if not groups:
@@ -110,18 +110,18 @@ def _tables(
     context = ray.data.DataContext.get_current().copy()
     context.execution_options.preserve_order = True
     context.enable_progress_bars = False
-    shares = _shares(groups)
+    shares = _split_into_tasks(groups)
     with ray.data.DataContext.current(context):
         decoded = ray.data.from_items(
             [{"groups": share} for share in shares], override_num_blocks=len(shares)
         ).map_batches(
-            partial(_decode, file=file, select=select), batch_size=1, batch_format="pyarrow"
+            partial(_decode_groups, file=file, select=select), batch_size=1, batch_format="pyarrow"
         )
         batches = iter(decoded.iter_batches(batch_size=None, batch_format="pyarrow"))
     yield from batches
 
 
-def _shares(groups: list[_Group]) -> list[list[int]]:
+def _split_into_tasks(groups: list[_RowGroup]) -> list[list[int]]:
     shares: list[list[int]] = [[]]
     size = 0
     for group in groups:
@@ -133,26 +133,28 @@ def _shares(groups: list[_Group]) -> list[list[int]]:
     return shares
 
 
-def _decode(wanted: pa.Table, *, file: DataFile, select: list[str] | None) -> Iterator[pa.Table]:
+def _decode_groups(
+    wanted: pa.Table, *, file: DataFile, select: list[str] | None
+) -> Iterator[pa.Table]:
     """Decode the requested row groups. Runs in a Ray task on any node."""
     row_groups: Any = wanted.column("groups")[0].as_py()
     with file.open() as raw:
         stored = pq.ParquetFile(raw)
         for number in row_groups:
             group = stored.metadata.row_group(number)
-            n = batch_rows(group.num_rows, group.total_byte_size)
+            n = rows_per_batch(group.num_rows, group.total_byte_size)
             for batch in stored.iter_batches(n, row_groups=[number], columns=select):
                 yield pa.Table.from_batches([batch])
 
 
-def _recut(
-    tables: Iterator[pa.Table], groups: list[_Group]
+def _rebatch(
+    tables: Iterator[pa.Table], groups: list[_RowGroup]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Split the rows at the same row group and batch boundaries as the local reader."""
     held: list[pa.Table] = []
     n_held = 0
     for group in groups:
-        n = batch_rows(group.rows, group.size_bytes)
+        n = rows_per_batch(group.rows, group.size_bytes)
         for start in range(0, group.rows, n):
             wanted = min(n, group.rows - start)
             while n_held < wanted:

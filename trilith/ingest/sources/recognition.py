@@ -8,13 +8,13 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import MovedError
-from trilith.ingest.sources.constant_columns import path_values
+from trilith.ingest.sources.constant_columns import hive_values
 from trilith.ingest.sources.fingerprint import (
     Fingerprint,
     KnownFile,
-    blocks_of,
-    head_of,
-    parse_name,
+    parse_partition_name,
+    read_blocks,
+    read_head,
 )
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class KnownPartitions:
         self._by_file: dict[str, list[tuple[str, Fingerprint | None]]] = defaultdict(list)
         self._by_fingerprint: dict[Fingerprint, list[str]] = defaultdict(list)
         for partition in names:
-            name, fingerprint = parse_name(partition)
+            name, fingerprint = parse_partition_name(partition)
             self._by_file[name].append((partition, fingerprint))
             if fingerprint is not None and fingerprint.length:
                 self._by_fingerprint[fingerprint].append(partition)
@@ -58,12 +58,12 @@ class KnownPartitions:
     def __len__(self) -> int:
         return len(self._by_fingerprint)
 
-    def of_file(self, name: str) -> list[str]:
+    def partitions_for_file(self, name: str) -> list[str]:
         return [partition for partition, _ in self._by_file.get(name, ())]
 
-    def look(self, file: DataFile, head: bytes) -> FileHead:
+    def match_head(self, file: DataFile, head: bytes) -> FileHead:
         """Find the known partitions that match a file's first bytes, `head`."""
-        beginnings = Fingerprint.of_beginnings(head, self._lengths)
+        beginnings = Fingerprint.from_prefixes(head, self._lengths)
         fitting = [
             partition
             for beginning in reversed(list(beginnings))
@@ -72,14 +72,16 @@ class KnownPartitions:
         own = self._by_file.get(file.partition, ())
         # Stores from earlier releases have names without a fingerprint.
         fitting += [partition for partition, fingerprint in own if fingerprint is None]
-        same_name = self.of_file(file.partition)
-        fitting = [name for name in fitting if not _differ(parse_name(name)[0], file.path)]
+        same_name = self.partitions_for_file(file.partition)
+        fitting = [
+            name for name in fitting if not _values_differ(parse_partition_name(name)[0], file.path)
+        ]
         fitting.sort(key=lambda partition: partition not in same_name)
         return FileHead(
-            KnownFile(file.partition, file.path, file.filesystem, Fingerprint.of(head)),
+            KnownFile(file.partition, file.path, file.filesystem, Fingerprint.from_head(head)),
             head[:_START_BYTES],
             fitting,
-            [name for name, known in own if known is not None and known.was_cut_to(head)],
+            [name for name, known in own if known is not None and known.may_be_truncated_to(head)],
         )
 
 
@@ -91,9 +93,9 @@ def name_partitions(
     Raises MovedError if files were renamed, replaced or deleted during the scan, which must then be repeated.
     """
     notes: list[str] = []
-    left = list(_without_copies(looks, notes))
+    left = list(_skip_duplicate_files(looks, notes))
     named: dict[str, KnownFile] = {}
-    for is_that in (_has_kept_its_name, _has_moved, _was_cut):
+    for is_that in (_match_by_name, _match_renamed, _match_truncated):
         strangers = []
         for look in left:
             partition = next((p for p in is_that(look, known) if p not in named), None)
@@ -104,36 +106,38 @@ def name_partitions(
         left = strangers
     for look in left:
         name = look.file.partition
-        if known and set(known.look(look.file, head_of(look.file)).known).difference(look.known):
+        if known and set(known.match_head(look.file, read_head(look.file)).known).difference(
+            look.known
+        ):
             raise MovedError(
                 name,
                 0,
                 f"{look.file} changed during the scan for files, because it was still being copied",
             )
-        named[look.file.fingerprint.name(name)] = look.file
-        if any(partition not in named for partition in known.of_file(name)):
+        named[look.file.fingerprint.partition_name(name)] = look.file
+        if any(partition not in named for partition in known.partitions_for_file(name)):
             notes.append(
                 f"{look.file} holds different records than before, so it is read from the beginning"
             )
     return named, notes
 
 
-def _has_kept_its_name(look: FileHead, known: KnownPartitions) -> Iterable[str]:
-    own = known.of_file(look.file.partition)
+def _match_by_name(look: FileHead, known: KnownPartitions) -> Iterable[str]:
+    own = known.partitions_for_file(look.file.partition)
     return (partition for partition in look.known if partition in own)
 
 
-def _has_moved(look: FileHead, known: KnownPartitions) -> Iterable[str]:
+def _match_renamed(look: FileHead, known: KnownPartitions) -> Iterable[str]:
     del known
     return look.known
 
 
-def _was_cut(look: FileHead, known: KnownPartitions) -> Iterable[str]:
+def _match_truncated(look: FileHead, known: KnownPartitions) -> Iterable[str]:
     del known
     return look.cut
 
 
-def _without_copies(looks: Sequence[FileHead], notes: list[str]) -> Iterator[FileHead]:
+def _skip_duplicate_files(looks: Sequence[FileHead], notes: list[str]) -> Iterator[FileHead]:
     """Yield all files except duplicates and prefixes of others, such as copies in progress."""
     order = sorted(
         range(len(looks)), key=lambda i: (looks[i].start, looks[i].file.fingerprint.length, -i)
@@ -148,9 +152,9 @@ def _without_copies(looks: Sequence[FileHead], notes: list[str]) -> Iterator[Fil
         while beginnings and not start.startswith(looks[beginnings[-1]].start):
             beginnings.pop()
         for j in beginnings[-_MOST_COMPARED:]:
-            if _differ(looks[i].file.path, looks[j].file.path):
+            if _values_differ(looks[i].file.path, looks[j].file.path):
                 continue
-            shorter = _shorter(looks[j].file, looks[i].file)
+            shorter = _find_prefix_file(looks[j].file, looks[i].file)
             if shorter is not None:
                 copy, original = (j, i) if shorter is looks[j].file else (i, j)
                 if copy not in copies:
@@ -162,20 +166,20 @@ def _without_copies(looks: Sequence[FileHead], notes: list[str]) -> Iterator[Fil
     return (look for i, look in enumerate(looks) if i not in copies)
 
 
-def _differ(first: str, other: str) -> bool:
+def _values_differ(first: str, other: str) -> bool:
     """Return whether two paths have conflicting partition values, such as country=DE and country=FR."""
-    values, others = path_values(first), path_values(other)
+    values, others = hive_values(first), hive_values(other)
     return any(values[name] != others[name] for name in values.keys() & others.keys())
 
 
-def _shorter(first: KnownFile, other: KnownFile) -> KnownFile | None:
+def _find_prefix_file(first: KnownFile, other: KnownFile) -> KnownFile | None:
     """Return the file that is a prefix of the other or equal to it, or None if they differ."""
     if (
         first.fingerprint.length == other.fingerprint.length
         and first.fingerprint != other.fingerprint
     ):
         return None
-    for a, b in zip_longest(blocks_of(first), blocks_of(other), fillvalue=b""):
+    for a, b in zip_longest(read_blocks(first), read_blocks(other), fillvalue=b""):
         if a != b:
             if not a.startswith(b) and not b.startswith(a):
                 return None

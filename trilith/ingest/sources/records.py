@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Self
 import numpy as np
 
 from trilith.ingest.errors import CutShortError, SourceError
-from trilith.ingest.sources.content import BLOCK_BYTES, BrokenStreamError, TextContent, unreadable
+from trilith.ingest.sources.content import BLOCK_BYTES, BrokenStreamError, TextContent, read_error
 from trilith.ingest.sources.object_lines import ObjectLines
-from trilith.ingest.sources.quoting import record_ends
+from trilith.ingest.sources.quoting import find_record_ends
 from trilith.ingest.stream.events import RejectedRecord
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class RecordText:
     ended: bool = True
 
     @property
-    def is_quiet(self) -> bool:
+    def is_idle_marker(self) -> bool:
         """Whether this only signals that a followed file has no new records."""
         return self.begin == self.end
 
@@ -68,13 +68,13 @@ class Framing:
     delimiter: str = ","
 
     @property
-    def too_long(self) -> str:
+    def too_long_reason(self) -> str:
         """The reason for rejecting a record above the limit."""
         return f"longer than {self.max_record_bytes} bytes"
 
 
 @dataclass(slots=True)
-class _Cut:
+class _RecordSpans:
     """Complete records found in `data`, where record i is data[starts[i]:ends[i]].
 
     rejected: If set, the reason why a single record is rejected. `data` is then that record's start.
@@ -98,11 +98,11 @@ def printable(record: bytes) -> str:
 
 def split_records(data: bytes, framing: Framing) -> list[bytes]:
     """Split RecordText.data into records, each with its line end."""
-    starts, ends, _ = _boundaries(data, framing, is_whole=True)
+    starts, ends, _ = _record_boundaries(data, framing, is_whole=True)
     return [data[s : e + 1] for s, e in zip(starts.tolist(), ends.tolist(), strict=True)]
 
 
-class Records:
+class RecordScanner:
     """A single pass over one file's records. Use it as a context manager to close the file.
 
     Blank lines are skipped. An unterminated last record is withheld while a local process has the file open
@@ -122,8 +122,8 @@ class Records:
         self._content = TextContent(file, encoding, block_bytes)
         self._unfinished = False
         self._lines = ObjectLines(framing.max_record_bytes) if framing.objects else None
-        self._cuts = self._cut(framing)
-        self._first: _Cut | None = None
+        self._cuts = self._split_into_records(framing)
+        self._first: _RecordSpans | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -137,7 +137,7 @@ class Records:
         """The text's encoding, known after the first read."""
         return self._content.encoding
 
-    def first(self, most: int) -> list[bytes]:
+    def peek(self, most: int) -> list[bytes]:
         """Peek at up to `most` first records, without their line ends.
 
         read() returns them again unless drop() removes them. Raises SourceError if the first is unreadable.
@@ -155,14 +155,14 @@ class Records:
                     places = zip(cut.starts[:most].tolist(), cut.ends[:most].tolist(), strict=True)
                     return [cut.data[start:end].rstrip(b"\r") for start, end in places]
         except BrokenStreamError as error:
-            raise unreadable(self._file, 0, error) from error
+            raise read_error(self._file, 0, error) from error
         return []
 
     def drop(self, count: int) -> None:
-        """Discard the first `count` records that first() returned."""
+        """Discard the first `count` records that peek() returned."""
         if self._first is not None:
             cut = self._first
-            self._first = _Cut(cut.data, cut.starts[count:], cut.ends[count:])
+            self._first = _RecordSpans(cut.data, cut.starts[count:], cut.ends[count:])
 
     def read(self, begin: int, chunk_rows: int) -> Iterator[RecordText]:
         """Yield the records from number `begin`, `chunk_rows` at a time, or fewer if they are very long.
@@ -170,8 +170,8 @@ class Records:
         Dropped records are not numbered. At the current end of a followed file, yields empty RecordTexts.
         Raises SourceError if the file ends before `begin`, or after the valid records of a corrupt file.
         """
-        pending = _Pending(self._file.partition, begin)
-        ordinal = self._skip(begin)
+        pending = _PendingRecords(self._file.partition, begin)
+        ordinal = self._seek_to_bookmark(begin)
         broken: BrokenStreamError | None = None
         first = [self._first] if self._first is not None else []
         try:
@@ -201,46 +201,46 @@ class Records:
         if pending.count:
             yield pending.take()
         if broken is not None:
-            raise unreadable(self._file, ordinal, broken) from broken
+            raise read_error(self._file, ordinal, broken) from broken
         if begin > ordinal and not self._unfinished:
             raise CutShortError(self._file.partition, begin, str(self._file), ordinal)
 
-    def _skip(self, begin: int) -> int:
+    def _seek_to_bookmark(self, begin: int) -> int:
         """Seek to the bookmark before record `begin` of a followed file, and return its record number."""
         if self._file.bookmarks is None or self._file.codec is not None:
             return 0
-        ordinal, byte = self._file.bookmarks.before(begin)
+        ordinal, byte = self._file.bookmarks.last_at_or_before(begin)
         if ordinal:
             self._cuts.close()
             self._first = None
-            self._content.go_to(byte)
+            self._content.seek(byte)
             self._lines = None  # a bookmark exists only if each object has its own line
-            self._cuts = self._cut(self._framing)
+            self._cuts = self._split_into_records(self._framing)
         return ordinal
 
-    def _place(self) -> int | None:
+    def _byte_position(self) -> int | None:
         has_places = self._lines is None or self._lines.are_own
-        return self._content.place() if has_places else None
+        return self._content.byte_position() if has_places else None
 
-    def _cut(self, framing: Framing) -> Generator[_Cut, None, None]:
+    def _split_into_records(self, framing: Framing) -> Generator[_RecordSpans, None, None]:
         """Yield the file's complete records in order, in pieces that always end with a newline."""
         rest = b""
         head: bytes | None = None  # the start of an overlong line, kept until its end is found
         blocks = self._content.blocks()
-        for block in blocks if self._lines is None else self._lines.lines(blocks):
+        for block in blocks if self._lines is None else self._lines.to_json_lines(blocks):
             if not block:
-                place = None if head is not None else self._place()
+                place = None if head is not None else self._byte_position()
                 ends_at = None if place is None else place - len(rest)
-                yield _Cut(b"", _NONE, _NONE, is_quiet=True, ends_at=ends_at)
+                yield _RecordSpans(b"", _NONE, _NONE, is_quiet=True, ends_at=ends_at)
                 continue
             if head is not None:
                 end = block.find(b"\n")
                 if end < 0:
                     continue
-                yield _rejection(head, framing.too_long)
+                yield _rejected_span(head, framing.too_long_reason)
                 head = None
                 block = block[end + 1 :]
-            rest = yield from _cut_block(rest + block, framing, framing.max_record_bytes)
+            rest = yield from _split_block(rest + block, framing, framing.max_record_bytes)
             if len(rest) > framing.max_record_bytes:
                 head, rest = rest, b""
         if head is None and not rest:
@@ -249,19 +249,19 @@ class Records:
         if self._unfinished:
             return
         if head is not None:
-            yield _rejection(head, framing.too_long)
+            yield _rejected_span(head, framing.too_long_reason)
         elif rest.endswith(b"\n"):
-            yield from _cut_block(rest, framing, 0)
+            yield from _split_block(rest, framing, 0)
         else:
-            cuts = list(_cut_block(rest + b"\n", framing, 0))
+            cuts = list(_split_block(rest + b"\n", framing, 0))
             yield from cuts[:-1]
             for last in cuts[-1:]:
                 if len(last.starts) > 1:
-                    yield _Cut(last.data, last.starts[:-1], last.ends[:-1])
+                    yield _RecordSpans(last.data, last.starts[:-1], last.ends[:-1])
                 yield replace(last, starts=last.starts[-1:], ends=last.ends[-1:], ended=False)
 
 
-class _Pending:
+class _PendingRecords:
     def __init__(self, partition: str, begin: int) -> None:
         self._partition = partition
         self._begin = begin
@@ -274,7 +274,7 @@ class _Pending:
         self._offsets: list[I64] = []
         self._rejected: list[RejectedRecord] = []
 
-    def add(self, cut: _Cut, at: int, until: int) -> None:
+    def add(self, cut: _RecordSpans, at: int, until: int) -> None:
         offset = self._begin + self.count
         self.count += until - at
         if cut.rejected is not None:
@@ -299,26 +299,28 @@ class _Pending:
         return chunk
 
 
-def _cut_block(data: bytes, framing: Framing, limit: int) -> Generator[_Cut, None, bytes]:
+def _split_block(data: bytes, framing: Framing, limit: int) -> Generator[_RecordSpans, None, bytes]:
     """Yield the complete records in `data`, and return the incomplete text that remains."""
     while True:
-        starts, ends, rest_at = _boundaries(data, framing)
-        yield from _separate_long(data, starts, ends, framing)
+        starts, ends, rest_at = _record_boundaries(data, framing)
+        yield from _separate_oversized(data, starts, ends, framing)
         data = data[rest_at:]
         line_end = data.find(b"\n")
         if len(data) <= limit or line_end < 0:
             return data
         # An unclosed quote has swallowed whole lines: reject its line, keep the others.
-        yield _rejection(data[:line_end], "quote that is never closed")
+        yield _rejected_span(data[:line_end], "quote that is never closed")
         data = data[line_end + 1 :]
 
 
-def _boundaries(data: bytes, framing: Framing, *, is_whole: bool = False) -> tuple[I64, I64, int]:
+def _record_boundaries(
+    data: bytes, framing: Framing, *, is_whole: bool = False
+) -> tuple[I64, I64, int]:
     """Return the start and end offsets of the complete non-blank records, and where leftover bytes begin."""
     raw = np.frombuffer(data, np.uint8)
     ends = np.flatnonzero(raw == _NEWLINE)
     if framing.quote is not None and framing.quote.encode() in data:
-        ends = record_ends(data, ends, framing.quote, framing.delimiter, is_whole=is_whole)
+        ends = find_record_ends(data, ends, framing.quote, framing.delimiter, is_whole=is_whole)
     if not len(ends):
         return ends, ends, 0
     rest_at = int(ends[-1]) + 1
@@ -330,17 +332,21 @@ def _boundaries(data: bytes, framing: Framing, *, is_whole: bool = False) -> tup
     return starts[~blank], ends[~blank], rest_at
 
 
-def _separate_long(data: bytes, starts: I64, ends: I64, framing: Framing) -> Iterator[_Cut]:
+def _separate_oversized(
+    data: bytes, starts: I64, ends: I64, framing: Framing
+) -> Iterator[_RecordSpans]:
     done = 0
     long = ends - starts > framing.max_record_bytes
     for i in np.flatnonzero(long) if long.any() else ():
         if i > done:
-            yield _Cut(data, starts[done:i], ends[done:i])
-        yield _rejection(data[starts[i] : ends[i]], framing.too_long)
+            yield _RecordSpans(data, starts[done:i], ends[done:i])
+        yield _rejected_span(data[starts[i] : ends[i]], framing.too_long_reason)
         done = int(i) + 1
     if done < len(starts):
-        yield _Cut(data, starts[done:], ends[done:])
+        yield _RecordSpans(data, starts[done:], ends[done:])
 
 
-def _rejection(record: bytes, why: str) -> _Cut:
-    return _Cut(record[:REJECTED_TEXT_BYTES], np.zeros(1, np.int64), np.ones(1, np.int64), why)
+def _rejected_span(record: bytes, why: str) -> _RecordSpans:
+    return _RecordSpans(
+        record[:REJECTED_TEXT_BYTES], np.zeros(1, np.int64), np.ones(1, np.int64), why
+    )

@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import where
+from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.parts import resume
-from trilith.ingest.stream.event_times import BEFORE_ALL, readable_times, timed
+from trilith.ingest.sources.parts import resume_source
+from trilith.ingest.stream.event_times import BEFORE_ALL, readable_times, timed_chunks
 from trilith.ingest.stream.events import (
     PREVIEWED_RECORDS,
     ContentAddressedSource,
+    as_live,
+    as_retaining_source,
     count_records,
-    live,
+    match_partitions,
+    outage_reason,
     preview,
-    recognise,
-    retained,
-    why_unread,
 )
 from trilith.model.features.rows import InputRows
-from trilith.ps.stream import stage_of, staged_name
+from trilith.ps.stream import split_stage, staged_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 class StagedSource:
-    """A thread-safe source that reads historical data, then a live stream. of() returns either stage.
+    """A thread-safe source that reads historical data, then a live stream. source_for() returns either stage.
 
     Partition names include the stage and the event time of the switch. The time in saved partition names
     overrides the configured one, because training has already used it.
@@ -61,31 +61,31 @@ class StagedSource:
         self._sources: dict[Stage, Source] = {"history": history, "live": live_stream}
         self._event_time = event_time
         self._since_us = since_us
-        self._wanted = until_us
+        self._get_until_us = until_us
         self._until_us: int | None = None
         # Whether partition names of the live stage are in use.
-        self._has_gone_over = False
+        self._has_switched_to_live = False
 
     @property
     def until_us(self) -> int:
         """The boundary, which is the first event time that belongs to the live stream."""
         if self._until_us is None:
-            self._until_us = self._wanted()
+            self._until_us = self._get_until_us()
         return self._until_us
 
     @property
     def is_live(self) -> bool:
-        return live(self._sources["live"]) is not None
+        return as_live(self._sources["live"]) is not None
 
     def wait(self, timeout_s: float) -> None:
-        stream = live(self._sources["live"])
+        stream = as_live(self._sources["live"])
         if stream is not None:
             stream.wait(timeout_s)
 
-    def why_unread(self) -> str | None:
-        return why_unread(self._sources["live"])
+    def unreadable_reason(self) -> str | None:
+        return outage_reason(self._sources["live"])
 
-    def stage(self, stage: Stage) -> StageSource:
+    def stage_source(self, stage: Stage) -> StageSource:
         begin_us, end_us = (
             (self._since_us, self.until_us) if stage == "history" else (self.until_us, None)
         )
@@ -93,61 +93,61 @@ class StagedSource:
             stage, self._sources[stage], self._event_time, self.until_us, begin_us, end_us
         )
 
-    def of(self, partitions: Sequence[str]) -> StageSource:
+    def source_for(self, partitions: Sequence[str]) -> StageSource:
         """Return the history or live source that holds these partitions, or the live one if none is given."""
-        recognise(self, partitions)
-        found = stage_of(partitions[0]) if partitions else None
-        return self.stage("live" if found is None else found[0])
+        match_partitions(self, partitions)
+        found = split_stage(partitions[0]) if partitions else None
+        return self.stage_source("live" if found is None else found[0])
 
     def partitions(self) -> Sequence[str]:
         """Return both stages' partitions. Raises SourceError if history is missing but may be needed."""
         try:
-            past = self.stage("history").partitions()
+            past = self.stage_source("history").partitions()
         except SourceError:
-            if not self._has_gone_over:
+            if not self._has_switched_to_live:
                 raise
             past = []
-        return [*past, *self.stage("live").partitions()]
+        return [*past, *self.stage_source("live").partitions()]
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
-        return self.of([partition]).preview(partition)
+        return self.source_for([partition]).preview(partition)
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        return self.of([partition]).read(partition, begin)
+        return self.source_for([partition]).read(partition, begin)
 
-    def recognise(self, known: Collection[str]) -> list[str]:
+    def match_partitions(self, known: Collection[str]) -> list[str]:
         """Restore the history-to-live switch time from saved partition names, and pass them to each stage."""
         by_stage: dict[Stage, list[str]] = {"history": [], "live": []}
         for name in known:
-            found = stage_of(name)
+            found = split_stage(name)
             if found is not None:
                 stage, self._until_us, own = found
                 by_stage[stage].append(own)
-        self._has_gone_over |= bool(by_stage["live"])
+        self._has_switched_to_live |= bool(by_stage["live"])
         return [
             note
             for stage, names in by_stage.items()
             if names
-            for note in recognise(self._sources[stage], names)
+            for note in match_partitions(self._sources[stage], names)
         ]
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-        named = [(stage_of(name), at) for name, at in learned.items()]
+        named = [(split_stage(name), at) for name, at in learned.items()]
         for stage, source in self._sources.items():
             own = {
                 parsed[2]: at for parsed, at in named if parsed is not None and parsed[0] == stage
             }
-            resume(source, own, event_ts_us)
+            resume_source(source, own, event_ts_us)
 
-    def records(self, partition: str) -> int:
-        return self.of([partition]).records(partition)
+    def count_records(self, partition: str) -> int:
+        return self.source_for([partition]).count_records(partition)
 
-    def keep(self, consumer: str, positions: Mapping[str, int]) -> None:
+    def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
         """Tell the live stream which offsets a consumer still needs, if the stream deletes old records."""
-        stream = retained(self._sources["live"])
+        stream = as_retaining_source(self._sources["live"])
         if stream is not None:
-            named = ((stage_of(name), at) for name, at in positions.items())
-            stream.keep(
+            named = ((split_stage(name), at) for name, at in positions.items())
+            stream.retain_from(
                 consumer,
                 {
                     parsed[2]: at
@@ -181,10 +181,10 @@ class StageSource:
     @property
     def is_live(self) -> bool:
         """Whether this stage reads the live stream and that stream can still receive new records."""
-        return self.stage == "live" and live(self._source) is not None
+        return self.stage == "live" and as_live(self._source) is not None
 
     def wait(self, timeout_s: float) -> None:
-        stream = live(self._source)
+        stream = as_live(self._source)
         if stream is not None:
             stream.wait(timeout_s)
 
@@ -193,26 +193,26 @@ class StageSource:
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         """Yield a partition's first records, including those outside this stage's range of event times."""
-        for chunk in preview(self._source, _own(partition)):
+        for chunk in preview(self._source, _strip_stage_prefix(partition)):
             yield chunk.renamed(partition)
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        for chunk in self._source.read(_own(partition), begin):
-            yield self._within(chunk.renamed(partition))
+        for chunk in self._source.read(_strip_stage_prefix(partition), begin):
+            yield self._filter_by_event_time(chunk.renamed(partition))
 
-    def records(self, partition: str) -> int:
+    def count_records(self, partition: str) -> int:
         """Return a partition's record count, including skipped ones. Raises SourceError if it is corrupt."""
-        own = _own(partition)
+        own = _strip_stage_prefix(partition)
         if isinstance(self._source, ContentAddressedSource):
-            return self._source.records(own)
+            return self._source.count_records(own)
         return count_records(partial(self._source.read, own))
 
-    def first_us(self) -> int | None:
+    def first_event_time_us(self) -> int | None:
         """Estimate the stage's first event time from each partition's first records, or return None."""
         times: list[int] = []
         for partition in self._source.partitions():
             chunk = next(iter(preview(self._source, partition)), None)
-            if chunk is not None and not chunk.is_quiet:
+            if chunk is not None and not chunk.is_idle_marker:
                 times += readable_times(
                     chunk, self._event_time, int(chunk.span.begin) + PREVIEWED_RECORDS
                 )
@@ -223,7 +223,7 @@ class StageSource:
             else max(first_us, self._begin_us)
         )
 
-    def _within(self, chunk: EventChunk) -> EventChunk:
+    def _filter_by_event_time(self, chunk: EventChunk) -> EventChunk:
         if not len(chunk.offsets):
             return chunk
         rows = InputRows(chunk.columns, np.empty(0, np.int64))
@@ -239,22 +239,22 @@ class StageSource:
         return replace(
             chunk,
             offsets=chunk.offsets[kept],
-            columns=where(chunk.columns, kept),
+            columns=filter_rows(chunk.columns, kept),
             skipped=chunk.skipped + int(np.count_nonzero(~kept)),
         )
 
 
-def staged(source: Source) -> StagedSource | None:
+def as_staged_source(source: Source) -> StagedSource | None:
     """Return the source if it combines historical and live data, or else None."""
     return source if isinstance(source, StagedSource) else None
 
 
-def source_of(source: Source, partitions: Sequence[str]) -> tuple[Source, Stage | None]:
+def source_for_partitions(source: Source, partitions: Sequence[str]) -> tuple[Source, Stage | None]:
     """Return the source that holds these partitions, and "history" or "live" if `source` combines both."""
-    both = staged(source)
+    both = as_staged_source(source)
     if both is None:
         return source, None
-    found = both.of(partitions)
+    found = both.source_for(partitions)
     return found, found.stage
 
 
@@ -276,7 +276,7 @@ def newest_event_time(source: Source, event_time: EventTimeSpec, max_jump_us: in
     """Read a finite source and return its latest plausible event time. Raises SourceError if it has none."""
     newest = BEFORE_ALL
     for partition in source.partitions():
-        for chunk in timed(partial(source.read, partition), 0, event_time, max_jump_us):
+        for chunk in timed_chunks(partial(source.read, partition), 0, event_time, max_jump_us):
             if len(chunk.keys):
                 newest = max(newest, int(chunk.keys[-1]))
     if newest == BEFORE_ALL:
@@ -286,6 +286,6 @@ def newest_event_time(source: Source, event_time: EventTimeSpec, max_jump_us: in
     return newest
 
 
-def _own(partition: str) -> str:
-    found = stage_of(partition)
+def _strip_stage_prefix(partition: str) -> str:
+    found = split_stage(partition)
     return partition if found is None else found[2]

@@ -9,15 +9,15 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.ingest.sources.stored_entries import (
-    entry,
-    entry_fields,
-    has_keys,
-    is_text,
-    keys_of,
-    typed_value,
-    within_texts,
+    extract_json_member,
+    extract_map_value,
+    has_dynamic_keys,
+    is_string_type,
+    key_value_fields,
+    nested_key_names,
+    unwrap_typed_values,
 )
-from trilith.model.columns.packed import coalesced, member_column, members_of
+from trilith.model.columns.packed import coalesce_columns, member_column, packed_members
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -35,25 +35,25 @@ _MOST_PLANS = 8
 def column_names(schema: pa.Schema) -> list[str]:
     """Return the names of a schema's selectable columns, including struct members."""
     fields: Any = schema
-    return [name for field in fields for name in _names_in(field)]
+    return [name for field in fields for name in _nested_field_names(field)]
 
 
-def names_within(batch: pa.RecordBatch, wanted: Iterable[str] = ()) -> list[str]:
+def nested_column_names(batch: pa.RecordBatch, wanted: Iterable[str] = ()) -> list[str]:
     """Return the batch's column names, including dotted names for keys in its map and JSON columns.
 
     Names in `wanted` are included if they lie inside such a column, because other rows may have them.
     """
     names = dict.fromkeys(column_names(batch.schema))
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
-        if has_keys(column.type):
-            found = list(keys_of(column.slice(0, _NAMED_ROWS), name))
+        if has_dynamic_keys(column.type):
+            found = list(nested_key_names(column.slice(0, _NAMED_ROWS), name))
             names |= dict.fromkeys(found)
             if found:
                 names |= dict.fromkeys(column for column in wanted if column.startswith(f"{name}."))
     return list(names)
 
 
-def is_list_in(schema: pa.Schema, path: ColumnPath) -> bool:
+def is_inside_list(schema: pa.Schema, path: ColumnPath) -> bool:
     """Return whether a nested field lies inside a list or map, so that its whole column must be read."""
     kind: Any = schema.field(path[0]).type
     for name in path[1:]:
@@ -63,7 +63,7 @@ def is_list_in(schema: pa.Schema, path: ColumnPath) -> bool:
     return False
 
 
-def locate(fields: pa.Schema | pa.StructType, name: str) -> ColumnPath | None:
+def find_column(fields: pa.Schema | pa.StructType, name: str) -> ColumnPath | None:
     """Return the path of a dotted column name such as "user.id", or None if there is no such column.
 
     The name may be a field, a member of a struct or list of structs, a map key, or a key in a JSON string.
@@ -72,34 +72,34 @@ def locate(fields: pa.Schema | pa.StructType, name: str) -> ColumnPath | None:
         return (name,)
     for i, sign in enumerate(name):
         if sign == "." and (found := fields.get_all_field_indices(name[:i])):
-            inner = _located_in(fields.field(max(found)).type, name[i + 1 :])
+            inner = _find_path_in_type(fields.field(max(found)).type, name[i + 1 :])
             if inner is not None:
                 return (name[:i], *inner)
     return None
 
 
-def _located_in(kind: Any, name: str) -> ColumnPath | None:
+def _find_path_in_type(kind: Any, name: str) -> ColumnPath | None:
     whole = kind
     while _is_list(kind):
         kind = kind.value_type
     if pt.is_struct(kind):
-        inner = locate(kind, name)
+        inner = find_column(kind, name)
         if inner is not None:
             return inner
-    entries = entry_fields(whole)
+    entries = key_value_fields(whole)
     if entries is not None:
         value = entries[1].type
         for i, sign in enumerate(name):
             # A key such as "http.method" may contain dots if the values are not objects.
-            if sign == "." and not is_text(value):
-                below = _located_in(value, name[i + 1 :])
+            if sign == "." and not is_string_type(value):
+                below = _find_path_in_type(value, name[i + 1 :])
                 if below is not None:
                     return (name[:i], *below)
         return (name,)
-    return (name,) if is_text(whole) else None
+    return (name,) if is_string_type(whole) else None
 
 
-class Selection:
+class ColumnSelector:
     """A thread-safe selection of a stream's columns by name, for record batches whose schemas vary.
 
     Selecting a packed column (model.columns.packed) selects every stored column that has any of its statistics,
@@ -110,17 +110,17 @@ class Selection:
         self._names: list[str] = []
         self._members: set[str] = set()
         for name in names:
-            self._members.update(members_of(name))
-            if not members_of(name) and name not in self._members:
+            self._members.update(packed_members(name))
+            if not packed_members(name) and name not in self._members:
                 self._names.append(name)
         # The plans for the latest schemas, of which a stream alternates between a few.
-        self._plans: tuple[_Plan, ...] = ()
+        self._plans: tuple[_ReadPlan, ...] = ()
 
     def __call__(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         schema = batch.schema
         plan = next((plan for plan in self._plans if plan.schema.equals(schema)), None)
         if plan is None:
-            plan = self._plan(schema)
+            plan = self._plan_selection(schema)
             self._plans = (plan, *self._plans[: _MOST_PLANS - 1])
         if plan.stored is not None:
             found = batch.select(plan.stored).replace_schema_metadata(None)
@@ -131,38 +131,38 @@ class Selection:
         for at, packed in plan.packed.items():
             name = plan.names[at]
             parts = [member_column(column, batch.column(column), name) for column in packed]
-            found = found.set_column(at, name, coalesced([*parts, found.column(at)]))
+            found = found.set_column(at, name, coalesce_columns([*parts, found.column(at)]))
         return found
 
-    def _plan(self, schema: pa.Schema) -> _Plan:
+    def _plan_selection(self, schema: pa.Schema) -> _ReadPlan:
         stored = schema.names
         carriers = (
             column
             for column in stored
-            if not self._members.isdisjoint((column, *members_of(column)))
+            if not self._members.isdisjoint((column, *packed_members(column)))
         )
         names = list(dict.fromkeys([*self._names, *carriers]))
-        packs = [name for name in stored if members_of(name)]
+        packs = [name for name in stored if packed_members(name)]
         packed = {
             at: found
             for at, name in enumerate(names)
-            if (found := [pack for pack in packs if name in members_of(pack)])
+            if (found := [pack for pack in packs if name in packed_members(pack)])
         }
         fields: Any = schema
         fields = list(fields)
-        paths = [locate(schema, name) for name in names]
+        paths = [find_column(schema, name) for name in names]
         places = {name: at for at, name in enumerate(stored)}
         own = [places[path[0]] for path in paths if path]
         is_plain = all(len(path or ()) <= 1 for path in paths) and all(
             _without_views(fields[at].type) == fields[at].type for at in own
         )
         missing = [at for at, path in enumerate(paths) if path is None]
-        return _Plan(
+        return _ReadPlan(
             schema, names, paths, packed, stored=own if own and is_plain else None, missing=missing
         )
 
 
-class _Plan(NamedTuple):
+class _ReadPlan(NamedTuple):
     """How to select from one schema.
 
     packed: The packed columns that have names[i], by i. missing: Each i for which names[i] is not stored.
@@ -191,8 +191,8 @@ def project(
         if (kind := _without_views(column.type)) != column.type:
             column = column.cast(kind)
         for name in path[1:]:
-            column = _member(column, name)
-        columns.append(typed_value(column) if path[1:] else column)
+            column = _extract_member(column, name)
+        columns.append(unwrap_typed_values(column) if path[1:] else column)
     return pa.RecordBatch.from_arrays(columns, names=list(names))
 
 
@@ -206,10 +206,10 @@ def undecodable_rows(batch: pa.RecordBatch) -> dict[int, str]:
         try:
             column.validate(full=True)
         except pa.ArrowInvalid:
-            raw = _as_bytes(column)
+            raw = _view_as_binary(column)
             raw.validate(full=True)
             for row, value in enumerate(raw.to_pylist()):
-                if not _is_text(value):
+                if not _is_valid_utf8(value):
                     reasons.setdefault(row, f"{name} is not UTF-8 text")
     return reasons
 
@@ -229,23 +229,23 @@ def _without_views(kind: Any) -> Any:
     return pa.struct(plain) if pt.is_struct(kind) else pa.large_list(plain[0])
 
 
-def _names_in(field: pa.Field[Any], prefix: str = "") -> list[str]:
+def _nested_field_names(field: pa.Field[Any], prefix: str = "") -> list[str]:
     kind: Any = field.type
     while _is_list(kind):
         kind = kind.value_type
     inner = [kind.field(i) for i in range(kind.num_fields)] if pt.is_struct(kind) else []
     name = prefix + field.name
-    if members_of(name):
-        return list(members_of(name))
-    return [name, *(found for field in inner for found in _names_in(field, name + "."))]
+    if packed_members(name):
+        return list(packed_members(name))
+    return [name, *(found for field in inner for found in _nested_field_names(field, name + "."))]
 
 
-def _member(column: ArrowArray, name: str) -> ArrowArray:
+def _extract_member(column: ArrowArray, name: str) -> ArrowArray:
     """Extract the field `name` from a column of structs, lists of structs, maps or JSON strings."""
-    if is_text(column.type):
-        return within_texts(column, name)
-    if entry_fields(column.type) is not None and not _is_member(column.type, name):
-        return entry(column, name)
+    if is_string_type(column.type):
+        return extract_json_member(column, name)
+    if key_value_fields(column.type) is not None and not _is_list_member(column.type, name):
+        return extract_map_value(column, name)
     if not _is_list(column.type):
         found: ArrowArray = pc.struct_field(column, [name])
         return found
@@ -258,11 +258,11 @@ def _member(column: ArrowArray, name: str) -> ArrowArray:
         valid = pa.concat_arrays([whole.is_valid(), pa.array([True])])
         offsets = pc.if_else(valid, offsets, pa.scalar(None, offsets.type))
     kind = pa.LargeListArray if large else pa.ListArray
-    made: ArrowArray = kind.from_arrays(offsets, _member(whole.values, name))
+    made: ArrowArray = kind.from_arrays(offsets, _extract_member(whole.values, name))
     return made
 
 
-def _is_member(kind: Any, name: str) -> bool:
+def _is_list_member(kind: Any, name: str) -> bool:
     return _is_list(kind) and kind.value_type.get_field_index(name) >= 0
 
 
@@ -270,11 +270,11 @@ def _is_list(kind: pa.DataType) -> bool:
     return pt.is_list(kind) or pt.is_large_list(kind) or pt.is_fixed_size_list(kind)
 
 
-def _as_bytes(column: ArrowArray) -> ArrowArray:
+def _view_as_binary(column: ArrowArray) -> ArrowArray:
     whole: Any = column
     if pt.is_dictionary(column.type):
         whole.indices.validate(full=True)
-        values = _as_bytes(whole.dictionary)
+        values = _view_as_binary(whole.dictionary)
         values.validate(full=True)
         return values.take(whole.indices)
     raw: ArrowArray = whole.view(_binary_type(column.type))
@@ -300,7 +300,7 @@ def _binary_type(kind: Any) -> Any:
     return kind
 
 
-def _is_text(value: Any) -> bool:
+def _is_valid_utf8(value: Any) -> bool:
     match value:
         case bytes():
             try:
@@ -309,7 +309,7 @@ def _is_text(value: Any) -> bool:
                 return False
             return True
         case list():
-            return all(map(_is_text, value))
+            return all(map(_is_valid_utf8, value))
         case dict():
-            return all(map(_is_text, value.values()))
+            return all(map(_is_valid_utf8, value.values()))
     return True

@@ -10,8 +10,13 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.ingest.sources.json_columns import json_column
-from trilith.ingest.sources.json_values import ENTRY_MEMBERS, TYPED_VALUE, member, names_within
-from trilith.model.columns.values import unified
+from trilith.ingest.sources.json_values import (
+    ENTRY_MEMBERS,
+    TYPED_VALUE,
+    get_member,
+    nested_field_names,
+)
+from trilith.model.columns.values import unify_types
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -19,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.ingest.arrow import ArrowArray
 
 
-def entry_fields(kind: Any) -> tuple[Any, Any] | None:
+def key_value_fields(kind: Any) -> tuple[Any, Any] | None:
     """Return the key and value fields of a map or key-value list, or None for other types."""
     if pt.is_map(kind):
         return kind.key_field, kind.item_field
@@ -33,19 +38,19 @@ def entry_fields(kind: Any) -> tuple[Any, Any] | None:
     return None
 
 
-def is_text(kind: Any) -> bool:
+def is_string_type(kind: Any) -> bool:
     """Return whether a type holds strings, which may contain JSON objects."""
     if pt.is_list(kind) or pt.is_large_list(kind) or pt.is_dictionary(kind):
-        return is_text(kind.value_type)
+        return is_string_type(kind.value_type)
     return pt.is_string(kind) or pt.is_large_string(kind) or pt.is_string_view(kind)
 
 
-def within_texts(column: ArrowArray, name: str) -> ArrowArray:
+def extract_json_member(column: ArrowArray, name: str) -> ArrowArray:
     """Look up a member in the JSON object of each string."""
-    return json_column([member(value, name) for value in column.to_pylist()])
+    return json_column([get_member(value, name) for value in column.to_pylist()])
 
 
-def entry(column: ArrowArray, name: str) -> ArrowArray:
+def extract_map_value(column: ArrowArray, name: str) -> ArrowArray:
     """Return each map's last value for a key, or null if it has none."""
     maps: Any = column if pt.is_map(column.type) else _as_maps(column)
     try:
@@ -56,24 +61,24 @@ def entry(column: ArrowArray, name: str) -> ArrowArray:
     return found
 
 
-def keys_of(column: ArrowArray, name: str) -> Iterator[str]:
+def nested_key_names(column: ArrowArray, name: str) -> Iterator[str]:
     """Yield the dotted names that can be selected inside a column's values."""
     for value in column.to_pylist():
-        yield from names_within(value, name)
+        yield from nested_field_names(value, name)
 
 
-def has_keys(kind: Any) -> bool:
+def has_dynamic_keys(kind: Any) -> bool:
     """Return whether values of a type may contain keys that the type does not list."""
-    if is_text(kind) or entry_fields(kind) is not None:
+    if is_string_type(kind) or key_value_fields(kind) is not None:
         return True
     if pt.is_struct(kind):
-        return any(has_keys(kind.field(i).type) for i in range(kind.num_fields))
+        return any(has_dynamic_keys(kind.field(i).type) for i in range(kind.num_fields))
     return False
 
 
 def _as_maps(column: Any) -> Any:
     """Convert key-value lists to maps, dropping entries without a key."""
-    fields = entry_fields(column.type)
+    fields = key_value_fields(column.type)
     if fields is None:
         raise TypeError(f"{column.type} is not a map or a key-value list")
     structs = column.flatten()
@@ -88,11 +93,11 @@ def _as_maps(column: Any) -> Any:
     return pa.MapArray.from_arrays(offsets, keys, values)
 
 
-def typed_value(column: Any) -> ArrowArray:
+def unwrap_typed_values(column: Any) -> ArrowArray:
     """Unwrap structs such as {string_value, int_value} to the field that is set. Other columns are unchanged."""
     kind = column.type
     names = [kind.field(i).name for i in range(kind.num_fields)] if pt.is_struct(kind) else []
     typed = [pc.struct_field(column, [name]) for name in names if TYPED_VALUE.fullmatch(name)]
     used = [array for array in typed if array.null_count < len(array)] or typed[:1] or [column]
-    merged: ArrowArray = pc.coalesce(*unified(used)) if len(used) > 1 else used[0]
+    merged: ArrowArray = pc.coalesce(*unify_types(used)) if len(used) > 1 else used[0]
     return merged

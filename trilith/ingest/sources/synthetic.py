@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base.section import Count, Duration, RatePerS, bounded, key, section, tag_key
-from trilith.ingest.arrow import arrow_array, list_array, where
+from trilith.ingest.arrow import arrow_array, filter_rows, list_array
 from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord
 from trilith.ps.stream import Span
@@ -190,22 +190,22 @@ class _SyntheticSource(ABC, Generic[SpecT]):
                 f"{names[-1]}",
             )
         number = names.index(partition)
-        total = self._records_of(number)
+        total = self._partition_length(number)
         if total is not None and begin > total:
             raise CutShortError(partition, begin, "the stream", total)
         at = begin
         while total is None or at < total:
             end = at + self._chunk_rows if total is None else min(at + self._chunk_rows, total)
-            yield self._chunk(partition, number, at, end)
+            yield self._generate_chunk(partition, number, at, end)
             at = end
 
-    def _records_of(self, number: int) -> int | None:
+    def _partition_length(self, number: int) -> int | None:
         if self.spec.records is None:
             return None
         return len(range(number, self.spec.records, self.spec.partitions))
 
     @abstractmethod
-    def _chunk(self, partition: str, number: int, begin: int, end: int) -> EventChunk: ...
+    def _generate_chunk(self, partition: str, number: int, begin: int, end: int) -> EventChunk: ...
 
 
 class SyntheticClicks(_SyntheticSource[ClickStreamSpec]):
@@ -221,7 +221,7 @@ class SyntheticClicks(_SyntheticSource[ClickStreamSpec]):
     ) -> None:
         super().__init__(spec or ClickStreamSpec(), chunk_rows)
 
-    def _chunk(self, partition: str, number: int, begin: int, end: int) -> EventChunk:
+    def _generate_chunk(self, partition: str, number: int, begin: int, end: int) -> EventChunk:
         from trilith.ingest.kernels.clicks import MAX_LISTED, make_clicks
 
         spec = self.spec
@@ -281,7 +281,7 @@ class WideSyntheticClicks(_SyntheticSource[WideStreamSpec]):
     ) -> None:
         super().__init__(spec or WideStreamSpec(), chunk_rows)
 
-    def _chunk(self, partition: str, number: int, begin: int, end: int) -> EventChunk:
+    def _generate_chunk(self, partition: str, number: int, begin: int, end: int) -> EventChunk:
         from trilith.ingest.kernels.clicks import make_wide_clicks
 
         spec = self.spec
@@ -339,6 +339,6 @@ def _event_chunk(
             RejectedRecord(partition, int(offset), "malformed on purpose", "")
             for offset in offsets[malformed]
         ]
-        batch = where(batch, ~malformed)
+        batch = filter_rows(batch, ~malformed)
         offsets = offsets[~malformed]
     return EventChunk(Span(partition, begin, begin + len(clicks)), offsets, batch, rejected)

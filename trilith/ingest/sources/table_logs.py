@@ -19,7 +19,7 @@ ICEBERG_DATA = "data"
 _MOST_FOLDERS = 32
 
 
-def tables_among(paths: Iterable[str]) -> dict[str, str]:
+def find_tables_by_log(paths: Iterable[str]) -> dict[str, str]:
     """Return the folder and format of each table whose log is among these files."""
     found = {}
     for path in paths:
@@ -32,16 +32,16 @@ def tables_among(paths: Iterable[str]) -> dict[str, str]:
     return found
 
 
-def table_at(filesystem: Any, folder: str) -> str | None:
+def table_format(filesystem: Any, folder: str) -> str | None:
     """Return the table format of a folder, or None if the folder is not a table."""
     if filesystem.isdir(f"{folder}/{DELTA_LOG}"):
         return DELTA
     if filesystem.isdir(f"{folder}/{_HUDI_LOG}"):
         return HUDI
-    return ICEBERG if metadata_files(filesystem, folder) else None
+    return ICEBERG if list_metadata_files(filesystem, folder) else None
 
 
-def metadata_files(filesystem: Any, folder: str) -> list[str]:
+def list_metadata_files(filesystem: Any, folder: str) -> list[str]:
     """List the metadata files in the folder of an Iceberg table."""
     log = f"{folder}/{ICEBERG_LOG}"
     if not filesystem.isdir(log):
@@ -49,7 +49,7 @@ def metadata_files(filesystem: Any, folder: str) -> list[str]:
     return [path for path in filesystem.ls(log, detail=False) if path.endswith(ICEBERG_SUFFIXES)]
 
 
-def tables_around(filesystem: Any, paths: Iterable[str]) -> dict[str, str]:
+def find_enclosing_tables(filesystem: Any, paths: Iterable[str]) -> dict[str, str]:
     """Return the folder and format of each table that these pattern-matched files seem to belong to."""
     folders: dict[str, None] = {}
     for folder in dict.fromkeys(path.rpartition("/")[0] for path in paths):
@@ -59,5 +59,5 @@ def tables_around(filesystem: Any, paths: Iterable[str]) -> dict[str, str]:
         folders[str(PurePosixPath(*parts))] = None
         if parts[-1:] == (ICEBERG_DATA,):
             folders[str(PurePosixPath(*parts[:-1]))] = None
-    kinds = {folder: table_at(filesystem, folder) for folder in islice(folders, _MOST_FOLDERS)}
+    kinds = {folder: table_format(filesystem, folder) for folder in islice(folders, _MOST_FOLDERS)}
     return {folder: kind for folder, kind in kinds.items() if kind is not None}

@@ -12,9 +12,9 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from trilith.ingest.errors import CutShortError, MovedError, SourceError
-from trilith.ingest.sources.constant_columns import path_values
+from trilith.ingest.sources.constant_columns import hive_values
 from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.missing_columns import missing_columns
+from trilith.ingest.sources.missing_columns import find_missing_columns
 from trilith.ingest.stream.events import close_stream, quiet_chunk
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ _RENAMED_SHARE = 0.5
 # The suffixes of checksum files that accompany a data file, such as day-1.csv.md5.
 _CHECKSUMS = (".crc", ".md5", ".sha1", ".sha256", ".sha512", ".asc", ".sig")
 _NOTE = b"trilith.note"
-# The notes that note_of() has returned, so that they are not also logged.
+# The notes that attached_rename_warning() has returned, so that they are not also logged.
 _reported: set[str] = set()
 _NO_LETTERS = re.compile(r"[\W_]+")
 
@@ -61,8 +61,8 @@ class RelatedFilesReader:
         self._select = tuple(select)
         self._keys = frozenset(keys)
         self._files = files
-        self._part: _Part | None = None
-        self._strangers: set[str] = set()
+        self._part: _ReferenceFile | None = None
+        self._unrelated_files: set[str] = set()
         # By set of absent columns: how often it occurred, and its note, which may be empty.
         self._renamed: dict[tuple[str, ...], tuple[int, str]] = {}
 
@@ -70,7 +70,7 @@ class RelatedFilesReader:
         return self._reader.columns(file)
 
     def head(self, file: DataFile) -> EventChunk | None:
-        """Return a file's first records, with any warning about renamed columns attached (see note_of)."""
+        """Return a file's first records, with any warning about renamed columns attached (see attached_rename_warning)."""
         try:
             chunk = self._reader.head(file)
         except MovedError:
@@ -79,9 +79,9 @@ class RelatedFilesReader:
             if self._is_unrelated(file):
                 return quiet_chunk(file.partition, 0)
             raise
-        if chunk is None or chunk.is_quiet:
+        if chunk is None or chunk.is_idle_marker:
             return chunk
-        absent = self._absent(chunk)
+        absent = self._absent_columns(chunk)
         if not absent:
             return chunk
         if self._may_be_unrelated(chunk, absent) and self._is_unrelated(file):
@@ -93,20 +93,22 @@ class RelatedFilesReader:
             name: pa.nulls(chunk.columns.num_rows) for name in absent if name not in columns
         }
         whole = pa.RecordBatch.from_pydict(columns)
-        if note := self._record(file, absent):
+        if note := self._renamed_columns_warning(file, absent):
             whole = whole.replace_schema_metadata({_NOTE: note.encode()})
         return replace(chunk, columns=whole)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         chunks = self._reader.read(file, begin)
         try:
-            if (first := self._first(file, begin, chunks)) is not None:
+            if (first := self._first_chunk(file, begin, chunks)) is not None:
                 yield first
                 yield from chunks
         finally:
             close_stream(chunks)
 
-    def _first(self, file: DataFile, begin: int, chunks: Iterator[EventChunk]) -> EventChunk | None:
+    def _first_chunk(
+        self, file: DataFile, begin: int, chunks: Iterator[EventChunk]
+    ) -> EventChunk | None:
         try:
             first = next(chunks, None)
         except (CutShortError, MovedError):
@@ -114,20 +116,20 @@ class RelatedFilesReader:
         except SourceError:
             if not self._is_unrelated(file):
                 raise
-            self._skip(file, begin)
+            self._skip_file(file, begin)
             return None
-        if first is None or first.is_quiet or not (absent := self._absent(first)):
+        if first is None or first.is_idle_marker or not (absent := self._absent_columns(first)):
             return first
         if self._may_be_unrelated(first, absent) and self._is_unrelated(file):
-            self._skip(file, begin)
+            self._skip_file(file, begin)
             return None
-        note = self._record(file, absent)
+        note = self._renamed_columns_warning(file, absent)
         if note and note not in _reported:
             _reported.add(note)
             logger.warning("%s", note)
         return first
 
-    def _absent(self, chunk: EventChunk) -> tuple[str, ...]:
+    def _absent_columns(self, chunk: EventChunk) -> tuple[str, ...]:
         schema = chunk.columns.schema
         there = {
             name
@@ -140,66 +142,66 @@ class RelatedFilesReader:
         return self._keys.issubset(absent) or not chunk.columns.num_rows
 
     def _is_unrelated(self, file: DataFile) -> bool:
-        part = self._log()
+        part = self._reference_file()
         if part is None:
             return False
-        given = path_values(file.path)
+        given = hive_values(file.path)
         wanted = [name for name in self._select if name not in given]
-        if len(self._keys) < 2 and self._has_any(file, wanted):
+        if len(self._keys) < 2 and self._has_any_column(file, wanted):
             return False  # labels may be sparse, and ruling them out in JSON takes a full read
-        missing, known = missing_columns([file], self._reader, wanted)
+        missing, known = find_missing_columns([file], self._reader, wanted)
         if not known:
-            return file.kind != part.kind
+            return file.format_suffix != part.kind
         there = set(wanted).difference(missing)
         if there & self._keys or (there and len(self._keys) < 2):
             return False
-        if len(known) >= len(wanted) and any(_is_value(name) for name in known):
+        if len(known) >= len(wanted) and any(_looks_like_number(name) for name in known):
             return False  # a data file without its header
         likely = [name for name in missing if _likely_name(name, known)]
         return len(likely) < _RENAMED_SHARE * len(wanted)
 
-    def _has_any(self, file: DataFile, wanted: Sequence[str]) -> bool:
+    def _has_any_column(self, file: DataFile, wanted: Sequence[str]) -> bool:
         try:
             return not set(wanted).isdisjoint(self._reader.columns(file))
         except SourceError:
             return False
 
-    def _skip(self, file: DataFile, begin: int) -> None:
+    def _skip_file(self, file: DataFile, begin: int) -> None:
         """Warn once that an unrelated file is skipped. Raises CutShortError if it was partly read before."""
-        if file.path not in self._strangers:
-            self._strangers.add(file.path)
-            count = len(self._strangers)
+        if file.path not in self._unrelated_files:
+            self._unrelated_files.add(file.path)
+            count = len(self._unrelated_files)
             if count <= _MOST_NAMED:
-                logger.warning("%s", self._why(file))
+                logger.warning("%s", self._unrelated_reason(file))
             elif str(count).strip("0") == "1":
                 logger.warning("skipped %d files so far that are not part of the data set", count)
         if begin:
             raise CutShortError(file.partition, begin, str(file), 0)
 
-    def _why(self, file: DataFile) -> str:
+    def _unrelated_reason(self, file: DataFile) -> str:
         try:
             names = self._reader.columns(file)
         except SourceError:
             names = ()
-        wanted = _listed([name for name in self._select if name in self._keys])
+        wanted = _format_names([name for name in self._select if name in self._keys])
         why = (
-            f"it has no column {wanted}; it has {_listed(names)}"
+            f"it has no column {wanted}; it has {_format_names(names)}"
             if names
             else "it contains no records"
         )
         return f"{file} is not part of the data set and is skipped: {why}"
 
-    def _record(self, file: DataFile, absent: tuple[str, ...]) -> str:
+    def _renamed_columns_warning(self, file: DataFile, absent: tuple[str, ...]) -> str:
         """Return a warning if the missing columns appear to have been renamed, or else an empty string."""
         times, note = self._renamed.get(absent, (0, ""))
         # Thousands of old files may lack a column, so reopen exponentially fewer of them.
         if not note and (times < _LOOKS or not times & (times - 1)):
-            note = self._renamed_in(file, absent)
+            note = self._describe_renames(file, absent)
         self._renamed[absent] = (times + 1, note)
         return note
 
-    def _renamed_in(self, file: DataFile, absent: tuple[str, ...]) -> str:
-        part, given = self._log(), path_values(file.path)
+    def _describe_renames(self, file: DataFile, absent: tuple[str, ...]) -> str:
+        part, given = self._reference_file(), hive_values(file.path)
         try:
             own = self._reader.columns(file)
         except SourceError:  # reported when the file is read
@@ -220,7 +222,7 @@ class RelatedFilesReader:
             "training ignores. Use the same column names in all files"
         )
 
-    def _log(self) -> _Part | None:
+    def _reference_file(self) -> _ReferenceFile | None:
         if self._part is None:
             for file in self._files():
                 try:
@@ -228,7 +230,7 @@ class RelatedFilesReader:
                 except SourceError:
                     continue
                 if self._keys.intersection(names):
-                    self._part = _Part(file.kind, frozenset(names))
+                    self._part = _ReferenceFile(file.format_suffix, frozenset(names))
                     break
         return self._part
 
@@ -257,13 +259,13 @@ class DataFileFinder:
         return [file for file in files if file.path not in checksums]
 
 
-class _Part:
+class _ReferenceFile:
     def __init__(self, kind: str, columns: frozenset[str]) -> None:
         self.kind = kind
         self.columns = columns
 
 
-def note_of(head: EventChunk) -> str | None:
+def attached_rename_warning(head: EventChunk) -> str | None:
     """Return the warning about renamed columns that is attached to a chunk, if any, for the caller to show."""
     found = (head.columns.schema.metadata or {}).get(_NOTE)
     if found is None:
@@ -275,26 +277,28 @@ def note_of(head: EventChunk) -> str | None:
 
 def _likely_name(name: str, others: Sequence[str]) -> str | None:
     """Return the name in `others` that probably means `name`, such as userId or user_id for user."""
-    own = _letters(name)
-    by_letters = {_letters(other): other for other in reversed(others)}
+    own = _normalize_name(name)
+    by_letters = {_normalize_name(other): other for other in reversed(others)}
     if own in by_letters:
         return by_letters[own]
     within = [
-        letters for letters in by_letters if _is_longer(letters, own) or _is_longer(own, letters)
+        letters
+        for letters in by_letters
+        if _extends_name(letters, own) or _extends_name(own, letters)
     ]
     nearest = within or difflib.get_close_matches(own, by_letters, 1, 0.75)
     return by_letters[min(nearest, key=len)] if nearest else None
 
 
-def _is_longer(name: str, short: str) -> bool:
+def _extends_name(name: str, short: str) -> bool:
     return len(short) > 2 and (name.startswith(short) or name.endswith(short))
 
 
-def _letters(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return _NO_LETTERS.sub("", name).casefold()
 
 
-def _is_value(name: str) -> bool:
+def _looks_like_number(name: str) -> bool:
     """Return whether a supposed column name is a number, which suggests that the file has no header."""
     try:
         float(name)
@@ -303,6 +307,6 @@ def _is_value(name: str) -> bool:
     return True
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     shown = ", ".join(names[:_MOST_COLUMNS])
     return shown if len(names) <= _MOST_COLUMNS else f"{shown}, …"

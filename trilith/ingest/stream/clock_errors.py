@@ -37,15 +37,15 @@ def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
     detect. `now_us` is the wall-clock time, which affects only the last records.
     """
     corrected = np.full(len(times), BELIEVED)
-    for begin in _jumps(offsets, times, jump_us).tolist():
+    for begin in _find_time_jumps(offsets, times, jump_us).tolist():
         at = int(offsets[begin])
         first, last = np.searchsorted(offsets, (at - _LOOK_BACK, at + _LOOK_AHEAD)).tolist()
         before, after = times[first:begin], times[begin:last]
         falls = np.flatnonzero(np.diff(after[: _LONGEST_RUN + 1]) < -jump_us)
         if len(falls):
-            length = _excursion(before, after, int(falls[0]) + 1, jump_us)
+            length = _clock_error_length(before, after, int(falls[0]) + 1, jump_us)
         else:
-            length = len(after) if _is_false_end(before, after, jump_us, now_us) else 0
+            length = len(after) if _is_clock_error_at_end(before, after, jump_us, now_us) else 0
         if length and offsets[begin + length - 1] - at < _LONGEST_RUN:
             nearest = before[-_LEVEL:] if len(before) else after[length : length + _LEVEL]
             # Neighbors that are closer to the wrong time than to the log may be wrong themselves.
@@ -55,12 +55,12 @@ def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
     return corrected
 
 
-def has_jump(times: I64, jump_us: int) -> bool:
+def has_time_jump(times: I64, jump_us: int) -> bool:
     """Return whether any two consecutive event times differ by more than `jump_us`."""
     return bool((np.abs(np.diff(times)) > jump_us).any())
 
 
-def _jumps(offsets: I64, times: I64, jump_us: int) -> I64:
+def _find_time_jumps(offsets: I64, times: I64, jump_us: int) -> I64:
     """Return the records at which a clock error may begin, ascending."""
     steps = np.diff(times)
     sizes = np.abs(steps)
@@ -85,7 +85,7 @@ def _jumps(offsets: I64, times: I64, jump_us: int) -> I64:
     return found
 
 
-def _excursion(before: I64, after: I64, length: int, jump_us: int) -> int:
+def _clock_error_length(before: I64, after: I64, length: int, jump_us: int) -> int:
     """Return how many records after a forward time jump have a wrong time, or 0 if the jump seems real."""
     resumed = max(_median(after[length:][:count]) for count in (_LEVEL, 2 * length + _LEVEL))
     level = resumed
@@ -101,7 +101,7 @@ def _excursion(before: I64, after: I64, length: int, jump_us: int) -> int:
     return length if is_rare and len(after) - length >= length - _LONGEST_TAIL else 0
 
 
-def _is_false_end(before: I64, last: I64, jump_us: int, now_us: int) -> bool:
+def _is_clock_error_at_end(before: I64, last: I64, jump_us: int, now_us: int) -> bool:
     """Return whether a forward time jump near a log's end looks like a clock error rather than a gap."""
     if not len(before) or len(last) > _LONGEST_RUN or abs(last[0] - now_us) <= jump_us:
         return False

@@ -2,7 +2,7 @@
 
 A single time in the future would expire embeddings and empty every time window. Each time is therefore
 compared with its neighbors in the partition, which gives the same result when the stream is reread.
-ingest.stream.clock_errors finds short runs that are slightly ahead, and implausible_times() finds long bursts
+ingest.stream.clock_errors finds short runs that are slightly ahead, and implausible_time_mask() finds long bursts
 that are far ahead. Only the time is replaced. The record is kept, because the check can be wrong, for example
 in a log that is sorted by user.
 """
@@ -22,12 +22,12 @@ from trilith.ingest.stream.clock_errors import (
     LEAST_JUMP_US,
     LEAST_NEIGHBOURS,
     corrected_times,
-    has_jump,
+    has_time_jump,
 )
-from trilith.ingest.stream.events import NO_TIME, NOT, counted_as, only_counted, reject_rows
+from trilith.ingest.stream.events import NO_TIME, NOT, count_only_mask, counting_mask, reject_rows
 from trilith.ingest.stream.time_units import wrong_units
 from trilith.model.assembly.event_time import OffsetClock
-from trilith.model.columns.values import shown
+from trilith.model.columns.values import format_scalar
 from trilith.model.features.rows import InputRows
 from trilith.ps.stream import Span
 
@@ -70,7 +70,7 @@ class TimedChunk:
     event_ts_us: I64
     keys: I64
 
-    def within(self, begin: int, end: int | None) -> TimedChunk:
+    def slice_offsets(self, begin: int, end: int | None) -> TimedChunk:
         """Return the records at the offsets [begin, end), or up to the chunk's end if `end` is None."""
         span = self.chunk.span
         begin, end = max(begin, span.begin), span.end if end is None else min(end, span.end)
@@ -92,7 +92,7 @@ class TimedChunk:
             self.keys[begin - span.begin : end - span.begin],
         )
 
-    def copied(self) -> TimedChunk:
+    def copy(self) -> TimedChunk:
         """Return a copy that owns its memory, so that the file's buffers can be freed."""
         rows = np.arange(self.chunk.columns.num_rows)
         columns = self.chunk.columns.take(arrow_array(rows))
@@ -114,7 +114,7 @@ class TimeContext:
     first_times: Callable[[], I64] = lambda: np.ones(1, np.int64)
 
 
-def timed(
+def timed_chunks(
     read: Callable[[int], Iterator[EventChunk]],
     begin: int,
     spec: EventTimeSpec | OffsetClock,
@@ -140,25 +140,25 @@ def timed(
     behind, largest = np.empty((3, 0), np.int64), BEFORE_ALL
     context = context or TimeContext()
     first_times = None if max_jump_us is None else context.first_times
-    chunks = (_read(chunk, spec, first_times) for chunk in read(end))
+    chunks = (_extract_times(chunk, spec, first_times) for chunk in read(end))
 
-    def agree(held: Iterable[Read]) -> bool:
+    def are_times_consistent(held: Iterable[Read]) -> bool:
         """Return whether the buffered records' times are consistent enough to skip the outlier checks."""
         parts = [part for part in (behind, *(marks for _, marks in held)) if part.shape[1]]
-        return max_jump_us is not None and _is_long_run(parts, max_jump_us)
+        return max_jump_us is not None and _is_long_steady_run(parts, max_jump_us)
 
-    for (chunk, marks), following in _with_following(chunks, reach, agree):
-        if chunk.is_quiet:
+    for (chunk, marks), following in _with_lookahead(chunks, reach, are_times_consistent):
+        if chunk.is_idle_marker:
             yield TimedChunk(chunk, marks[1], marks[1])
             continue
         if max_jump_us is not None:
             judged = marks[1]
-            if not agree([(chunk, marks), *following]):
+            if not are_times_consistent([(chunk, marks), *following]):
                 ahead = [later[:, :_REACH] for _, later in following]
                 around = np.concatenate([behind, marks, *ahead], axis=1)
-                judged = _judged(around, behind.shape[1], marks.shape[1], max_jump_us, context)
-                is_live = any(later.is_quiet for later, _ in following)
-                if _is_stray(around, context, is_live=is_live):
+                judged = _flag_times(around, behind.shape[1], marks.shape[1], max_jump_us, context)
+                is_live = any(later.is_idle_marker for later, _ in following)
+                if _has_stray_future_times(around, context, is_live=is_live):
                     judged = np.where(judged > context.now_us() + LEAST_JUMP_US, NO_TIME, judged)
             behind = np.concatenate([behind, marks], axis=1)
             behind = behind[:, behind[0] >= chunk.span.end - _REACH]
@@ -172,26 +172,26 @@ def timed(
         keys[: max(0, begin - chunk.span.begin)] = BEFORE_ALL
         keys = np.maximum.accumulate(np.maximum(keys, largest))
         largest = int(keys[-1])
-        yield TimedChunk(chunk, marks[1], keys).within(begin, None)
+        yield TimedChunk(chunk, marks[1], keys).slice_offsets(begin, None)
     if end < begin:
         next(read(begin), None)  # lets the source raise its own error for ending early
 
 
-def _judged(around: I64, first: int, count: int, max_jump_us: int, context: TimeContext) -> I64:
+def _flag_times(around: I64, first: int, count: int, max_jump_us: int, context: TimeContext) -> I64:
     """Return the event times of `count` records from index `first`; implausible times become negative."""
     own = slice(first, first + count)
     offsets, times, has_waited = around
     corrected = np.empty_like(times)
-    for rows in _kinds(has_waited):
+    for rows in _row_group_selectors(has_waited):
         corrected[rows] = corrected_times(
             offsets[rows], times[rows], min(max_jump_us, LEAST_JUMP_US), context.now_us()
         )
-    absurd = implausible_times(around[:2], first, count, max_jump_us)
+    absurd = implausible_time_mask(around[:2], first, count, max_jump_us)
     believed = np.where(absurd, NO_TIME, times[own])
     return np.where(corrected[own] == BELIEVED, believed, ~corrected[own])
 
 
-def _is_stray(around: I64, context: TimeContext, *, is_live: bool) -> bool:
+def _has_stray_future_times(around: I64, context: TimeContext, *, is_live: bool) -> bool:
     """Return whether a very short partition has event times in the future that should not be trusted.
 
     They are trusted if the whole source starts in the future, as a simulation may.
@@ -204,7 +204,7 @@ def _is_stray(around: I64, context: TimeContext, *, is_live: bool) -> bool:
     return bool(is_alone or (context.first_times() <= latest_us).any())
 
 
-def implausible_times(around: I64, first: int, count: int, max_jump_us: int) -> Bool:
+def implausible_time_mask(around: I64, first: int, count: int, max_jump_us: int) -> Bool:
     """Return a mask of the event times that are too far ahead of most of their neighbors.
 
     around: The offsets and times of consecutive records, int64[2, n], of which `count` from index `first` are
@@ -228,7 +228,7 @@ def implausible_times(around: I64, first: int, count: int, max_jump_us: int) -> 
         evenly = (follow[judged, None] - 1) * np.arange(_WITNESSES) // (_WITNESSES - 1)
         later = times[begins[judged, None] + evenly]
         latest = np.zeros(len(ends), np.int64)
-        latest[judged] = _latest(later, later, max_jump_us)
+        latest[judged] = _latest_plausible_time(later, later, max_jump_us)
         absurd &= is_near_end | (times[own] > latest[steps])
     for place in (first + np.flatnonzero(absurd & is_near_end)).tolist():
         begin, end = np.searchsorted(offsets, offsets[place] + np.array([-_REACH, _REACH + 1]))
@@ -236,7 +236,7 @@ def implausible_times(around: I64, first: int, count: int, max_jump_us: int) -> 
         others = np.concatenate([times[begin:place], later])[-_WITNESSES:]
         nearest = later if len(later) >= _NEAREST else others[-_NEAREST:]
         absurd[place - first] = len(others) > 0 and (
-            times[place] > _latest(nearest, others, max_jump_us)
+            times[place] > _latest_plausible_time(nearest, others, max_jump_us)
         )
     for place in (first + np.flatnonzero(absurd)).tolist():
         begin, end = np.searchsorted(offsets, offsets[place] + np.array([1 - _REACH, _REACH]))
@@ -248,23 +248,23 @@ def implausible_times(around: I64, first: int, count: int, max_jump_us: int) -> 
     return absurd
 
 
-def _is_long_run(parts: Sequence[I64], max_jump_us: int) -> bool:
+def _is_long_steady_run(parts: Sequence[I64], max_jump_us: int) -> bool:
     """Return whether these records cover at least _REACH offsets and their event times have no large jump."""
     if not parts or parts[-1][0, -1] - parts[0][0, 0] + 1 < _REACH:
         return False
     _, times, has_waited = np.concatenate(parts, axis=1)
     jump_us = min(max_jump_us, LEAST_JUMP_US)
     return int(times.max() - times.min()) <= max_jump_us and not any(
-        has_jump(times[rows], jump_us) for rows in _kinds(has_waited)
+        has_time_jump(times[rows], jump_us) for rows in _row_group_selectors(has_waited)
     )
 
 
-def _kinds(has_waited: I64) -> Sequence[Bool | slice]:
+def _row_group_selectors(has_waited: I64) -> Sequence[Bool | slice]:
     """Return separate selectors for joined examples, which lag by the label window, and for all other rows."""
     return (has_waited == 0, has_waited == 1) if has_waited.any() else (slice(None),)
 
 
-def _latest(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
+def _latest_plausible_time(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
     """Return the latest plausible event time, given a sample of nearby times (`witnesses`, int64[..., w]).
 
     sequence: Nearby times in partition order. The more out of order they are, the later the limit.
@@ -286,16 +286,16 @@ def _latest(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
 
 def readable_times(chunk: EventChunk, spec: EventTimeSpec, stop: int) -> list[int]:
     """Return the readable event times of a chunk's rows before the offset `stop`."""
-    offsets, times, _ = _read(chunk, spec)[1]
+    offsets, times, _ = _extract_times(chunk, spec)[1]
     found: list[int] = times[offsets < stop].tolist()
     return found
 
 
-def _read(
+def _extract_times(
     chunk: EventChunk, spec: EventTimeSpec, first_times: Callable[[], I64] | None = None
 ) -> Read:
     """Return the rows with a readable time. Time units are checked only if `first_times` is given."""
-    if chunk.is_quiet:
+    if chunk.is_idle_marker:
         return chunk, np.empty((3, 0), np.int64)
     rows = InputRows(chunk.columns, np.empty(0, np.int64))
     times = spec.extract(rows)
@@ -303,14 +303,14 @@ def _read(
     if first_times is not None:
         reasons |= wrong_units(times, spec, first_times)
     if reasons:
-        values = {row: shown(chunk.columns[spec.column][row]) for row in reasons}
+        values = {row: format_scalar(chunk.columns[spec.column][row]) for row in reasons}
         chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
-    is_tallied = only_counted(chunk.columns) is not None
-    kinds = counted_as(chunk.columns, NOT) if is_tallied else np.zeros_like(times)
+    is_tallied = count_only_mask(chunk.columns) is not None
+    kinds = counting_mask(chunk.columns, NOT) if is_tallied else np.zeros_like(times)
     return chunk, np.stack([chunk.offsets, times, kinds])
 
 
-def _with_following(
+def _with_lookahead(
     chunks: Iterator[Read], reach: int, is_settled: Callable[[Iterable[Read]], bool]
 ) -> Iterator[tuple[Read, Sequence[Read]]]:
     """Yield each chunk together with the following chunks, up to `reach` records ahead.
@@ -324,7 +324,7 @@ def _with_following(
             not held
             or (
                 held[-1][0].span.end < held[0][0].span.end + reach
-                and not held[-1][0].is_quiet
+                and not held[-1][0].is_idle_marker
                 and not is_settled(held)
             )
         ):

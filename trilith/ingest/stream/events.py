@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.ingest.arrow import where
+from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import CutShortError
 from trilith.model.columns.values import python_value
 from trilith.ps.stream import Span
@@ -51,7 +51,7 @@ _NO_COLUMNS = pa.RecordBatch.from_pydict({"nothing": pa.nulls(0)})
 NO_TIME = int(np.iinfo(np.int64).min)
 
 
-def replaced(event_ts_us: I64) -> I64:
+def replace_bad_times(event_ts_us: I64) -> I64:
     """Replace each event time that is flagged as untrusted with its substitute, leaving NO_TIME as is.
 
     A flagged time is negative: it is stored as the bitwise complement of its substitute.
@@ -96,7 +96,7 @@ class EventChunk:
     order: I64 | None = None
 
     @property
-    def is_quiet(self) -> bool:
+    def is_idle_marker(self) -> bool:
         """Whether this chunk only signals that a live partition has no new records. See LiveSource."""
         return self.span.begin == self.span.end
 
@@ -172,7 +172,7 @@ class LiveSource(Source, Protocol):
         ...
 
 
-def live(source: Source) -> LiveSource | None:
+def as_live(source: Source) -> LiveSource | None:
     """Return the source if it is live, or else None."""
     return source if isinstance(source, LiveSource) and source.is_live else None
 
@@ -181,13 +181,13 @@ def live(source: Source) -> LiveSource | None:
 class Interruptible(Protocol):
     """A live source that appears idle during an outage and recovers by itself."""
 
-    def why_unread(self) -> str | None:
+    def unreadable_reason(self) -> str | None:
         """Return why the source is currently unreadable, or None if it is readable. Does not block."""
         ...
 
 
-def why_unread(source: Source) -> str | None:
-    return source.why_unread() if isinstance(source, Interruptible) else None
+def outage_reason(source: Source) -> str | None:
+    return source.unreadable_reason() if isinstance(source, Interruptible) else None
 
 
 class ReadFailures:
@@ -195,19 +195,19 @@ class ReadFailures:
 
     def __init__(self, source: Source) -> None:
         self._source = source
-        self._broken: dict[str, str] = {}
+        self._errors: dict[str, str] = {}
 
-    def begin(self) -> None:
+    def clear(self) -> None:
         """Clear the recorded read failures before all partitions are retried."""
-        self._broken = {}
+        self._errors = {}
 
     def record(self, error: SourceError) -> None:
         """Record that one partition has failed while the others continue."""
-        self._broken = {**self._broken, error.partition: str(error)}
+        self._errors = {**self._errors, error.partition: str(error)}
 
     def __call__(self) -> str | None:
         """Return why some records cannot be read, or None if all can."""
-        return why_unread(self._source) or "; ".join(self._broken.values()) or None
+        return outage_reason(self._source) or "; ".join(self._errors.values()) or None
 
 
 @runtime_checkable
@@ -230,11 +230,11 @@ def preview(source: Source, partition: str) -> Iterator[EventChunk]:
 class ContentAddressedSource(Protocol):
     """A source that identifies its partitions by their content instead of their names."""
 
-    def recognise(self, known: Collection[str]) -> list[str]:
+    def match_partitions(self, known: Collection[str]) -> list[str]:
         """Match partitions by content to the `known` names from earlier reads. Return notices for the user."""
         ...
 
-    def records(self, partition: str) -> int:
+    def count_records(self, partition: str) -> int:
         """Return a partition's current record count. Raises ingest.errors.SourceError if it is corrupt."""
         ...
 
@@ -243,7 +243,7 @@ class ContentAddressedSource(Protocol):
 class RetainingSource(Protocol):
     """A source that deletes old records, except those that a consumer still needs."""
 
-    def keep(self, consumer: str, positions: Mapping[str, int]) -> None:
+    def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
         """Keep each partition's records from the offsets `positions` on, until `consumer` calls again.
 
         Raises ingest.errors.SinkError or OSError.
@@ -251,14 +251,14 @@ class RetainingSource(Protocol):
         ...
 
 
-def retained(source: Source) -> RetainingSource | None:
+def as_retaining_source(source: Source) -> RetainingSource | None:
     """Return the source if it deletes old records, or else None."""
     return source if isinstance(source, RetainingSource) else None
 
 
-def recognise(source: Source, known: Collection[str]) -> list[str]:
+def match_partitions(source: Source, known: Collection[str]) -> list[str]:
     """Give a source the partition names from earlier runs, if it can match them. Return notices for the user."""
-    return source.recognise(known) if isinstance(source, ContentAddressedSource) else []
+    return source.match_partitions(known) if isinstance(source, ContentAddressedSource) else []
 
 
 def reject_rows(
@@ -287,13 +287,13 @@ def reject_rows(
     return EventChunk(
         chunk.span,
         chunk.offsets[good],
-        where(chunk.columns, good),
+        filter_rows(chunk.columns, good),
         sorted([*chunk.rejected, *rejected], key=lambda r: r.offset),
         chunk.skipped,
     )
 
 
-def line_column(delimiter: str, quote: str | None, ids: Mapping[str, int]) -> str:
+def line_column_name(delimiter: str, quote: str | None, ids: Mapping[str, int]) -> str:
     """Return the name of a column of lines, from which row_text() restores the fields at the positions `ids`."""
     return _LINE + json.dumps([delimiter, quote or "", ids])
 
@@ -310,15 +310,15 @@ def row_text(columns: pa.RecordBatch, row: int) -> str:
     return json.dumps(record, default=str)[:_MAX_RECORD_CHARS]
 
 
-def only_counted(columns: pa.RecordBatch) -> Bool | None:
+def count_only_mask(columns: pa.RecordBatch) -> Bool | None:
     """Return a mask of the rows that only update statistics, or None if the stream has no such rows."""
     at = columns.schema.get_field_index(COUNTER)
     if at < 0 or not pt.is_string(columns.column(at).type):
         return None
-    return counted_as(columns, SHOWN) | counted_as(columns, ACTED)
+    return counting_mask(columns, SHOWN) | counting_mask(columns, ACTED)
 
 
-def counted_as(columns: pa.RecordBatch, how: str) -> Bool:
+def counting_mask(columns: pa.RecordBatch, how: str) -> Bool:
     """Return a mask of the rows marked `how` for statistics: NOT (uncounted), SHOWN, ACTED or OUTSIDE."""
     equal: Any = pc.equal(columns.column(COUNTER), pa.scalar(how))
     found: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)

@@ -14,7 +14,7 @@ _MULTIPLIER_1 = np.uint64(0xBF58476D1CE4E5B9)
 _MULTIPLIER_2 = np.uint64(0x94D049BB133111EB)
 
 
-def mixed(keys: U64, salts: U64 | Int) -> U64:
+def salted_hash(keys: U64, salts: U64 | Int) -> U64:
     """Hash each (key, salt) pair with SplitMix64, like ingest.kernels.draws.mixed."""
     z = keys + _WEYL * (np.atleast_1d(salts).astype(np.uint64) + np.uint64(1))
     z ^= z >> np.uint64(30)
@@ -25,7 +25,7 @@ def mixed(keys: U64, salts: U64 | Int) -> U64:
     return hashes
 
 
-def uniform(keys: U64, salts: U64 | Int) -> F64:
+def hash_uniform(keys: U64, salts: U64 | Int) -> F64:
     """Map each (key, salt) pair to a number in [0, 1)."""
-    numbers: F64 = (mixed(keys, salts) >> np.uint64(11)).astype(np.float64) / (1 << 53)
+    numbers: F64 = (salted_hash(keys, salts) >> np.uint64(11)).astype(np.float64) / (1 << 53)
     return numbers

@@ -8,7 +8,7 @@ from collections import deque
 from enum import Enum
 from typing import TYPE_CHECKING, Final, Generic, Literal, Self, TypeVar
 
-from trilith.base.contexts import Closing
+from trilith.base.contexts import CloseOnExit
 from trilith.base.jit.compilation import is_compiling, on_compile
 from trilith.ingest.stream.events import close_stream
 
@@ -32,7 +32,7 @@ class Idle(Enum):
 IDLE: Final = Idle.IDLE
 
 
-class Prefetcher(Closing, Generic[T]):
+class Prefetcher(CloseOnExit, Generic[T]):
     """An iterator that buffers up to `depth` items of another iterator, using a background thread.
 
     An exception from the inner iterator is raised after the items before it. close(), or leaving the `with`
@@ -63,7 +63,7 @@ class Prefetcher(Closing, Generic[T]):
         return self
 
     def __next__(self) -> T:
-        item = self._next(None)
+        item = self._next_item(None)
         assert item is not IDLE  # noqa: S101  # there was no timeout
         return item
 
@@ -72,7 +72,7 @@ class Prefetcher(Closing, Generic[T]):
 
         Raises StopIteration after the last item, and any error of the inner iterator.
         """
-        return self._next(timeout_s)
+        return self._next_item(timeout_s)
 
     def wake(self) -> None:
         """End the current or next wait of next_within() early. Thread-safe."""
@@ -80,7 +80,7 @@ class Prefetcher(Closing, Generic[T]):
             self._is_woken = True
             self._changed.notify_all()
 
-    def _next(self, timeout_s: float | None) -> T | Literal[Idle.IDLE]:
+    def _next_item(self, timeout_s: float | None) -> T | Literal[Idle.IDLE]:
         if not self._ready:
             with self._changed:
                 self._is_awaited = True
@@ -120,13 +120,13 @@ class Prefetcher(Closing, Generic[T]):
             self._closed = True
             self._ready.clear()
             self._changed.notify_all()
-        if self._thread is not threading.current_thread() and not self._join():
+        if self._thread is not threading.current_thread() and not self._join_thread():
             logger.warning(
                 "a read from the source did not return within %g s; abandoning its thread",
                 self._close_s,
             )
 
-    def _join(self) -> bool:
+    def _join_thread(self) -> bool:
         """Wait for the thread. Return False if it outlasts `close_s` in which no kernel was compiled."""
         while True:
             was_compiling, compiled = is_compiling(), list[str]()
@@ -140,7 +140,7 @@ class Prefetcher(Closing, Generic[T]):
     def _run(self) -> None:
         failure: BaseException | None = None
         try:
-            self._fill()
+            self._fill_buffer()
         except BaseException as error:  # noqa: BLE001  raised in the consumer
             failure = error
         finally:
@@ -150,7 +150,7 @@ class Prefetcher(Closing, Generic[T]):
                 self._finished = True
                 self._changed.notify_all()
 
-    def _fill(self) -> None:
+    def _fill_buffer(self) -> None:
         for item in self._items:
             if len(self._ready) >= self._depth:
                 with self._changed:

@@ -22,9 +22,11 @@ def compile_ahead(plan: JobConfig | None) -> None:
     tasks = [] if plan is None else warm_up_tasks(plan, "everything")
     slowest = [name for name in kernels if name.startswith(_BY_PLAN) and plan is None]
     others = [name for name in kernels if not name.startswith(_BY_PLAN)]
-    run_compiling([*tasks, *(partial(_compile, name, kernels[name]) for name in slowest + others)])
+    run_compiling(
+        [*tasks, *(partial(_compile_signatures, name, kernels[name]) for name in slowest + others)]
+    )
 
 
-def _compile(name: str, kernel: Any) -> None:
+def _compile_signatures(name: str, kernel: Any) -> None:
     for signature in signatures_of(name):
         kernel.compile(signature)

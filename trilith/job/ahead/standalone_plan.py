@@ -11,7 +11,7 @@ from trilith.job.errors import JobFileError
 from trilith.job.opening.join import open_join
 from trilith.job.plan import JobConfig
 from trilith.job.schema.document import read_document
-from trilith.job.schema.job_file import checked_job
+from trilith.job.schema.job_file import validate_job
 from trilith.job.spec_builder import build_spec
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _STAND_IN = "not-set-while-kernels-are-compiled"
 
 
-class _Environment(dict[str, str]):
+class _PlaceholderEnvironment(dict[str, str]):
     """The process environment, with a placeholder for each unset variable that the job file uses."""
 
     def __init__(self, file: Path) -> None:
@@ -38,10 +38,10 @@ class _Environment(dict[str, str]):
         return super().get(name, default)
 
 
-def standalone_plan_of(file: Path) -> JobConfig | None:
+def load_standalone_plan(file: Path) -> JobConfig | None:
     """Return a job file's configuration, or None if that needs a base model's store. Raises JobFileError."""
-    environment = _Environment(file)
-    job = _job_of(read_document(file, environment), environment)
+    environment = _PlaceholderEnvironment(file)
+    job = _validate_job(read_document(file, environment), environment)
     if job.settings.base is not None:
         return None
     # Of the deployment, only these settings decide which kernels a job needs.
@@ -53,22 +53,24 @@ def standalone_plan_of(file: Path) -> JobConfig | None:
     )
 
 
-def _job_of(document: Document, environment: _Environment) -> LoadedJob:
+def _validate_job(document: Document, environment: _PlaceholderEnvironment) -> LoadedJob:
     """Validate the job file. If a key such as a port depends on an unset variable, use the key's default."""
     try:
-        return checked_job(document, environment)
+        return validate_job(document, environment)
     except JobFileError as error:
         wrong = {problem.key for problem in error.problems}
-        unset = [path for path in _with_stand_in(document.root) if document.dotted(path) in wrong]
+        unset = [
+            path for path in _with_placeholder(document.root) if document.format_path(path) in wrong
+        ]
         if not unset:
             raise
     less = document
     for path in unset:
-        less = _without(less, path)
+        less = _remove_key(less, path)
     try:
-        return checked_job(less, environment)
+        return validate_job(less, environment)
     except JobFileError as error:
-        needed = {document.dotted(path) for path in unset}
+        needed = {document.format_path(path) for path in unset}
         reported = (
             "this key is required, but its environment variable is not set; set the variable, or omit "
             "the job file to compile all kernels"
@@ -81,17 +83,17 @@ def _job_of(document: Document, environment: _Environment) -> LoadedJob:
         ) from error
 
 
-def _without(document: Document, path: KeyPath) -> Document:
-    rest = {key: value for key, value in document.at(path[:-1]).items() if key != path[-1]}
-    return document.changed(path[:-1], rest) if path[:-1] else replace(document, root=rest)
+def _remove_key(document: Document, path: KeyPath) -> Document:
+    rest = {key: value for key, value in document.value_at(path[:-1]).items() if key != path[-1]}
+    return document.with_value(path[:-1], rest) if path[:-1] else replace(document, root=rest)
 
 
-def _with_stand_in(value: Any, path: KeyPath = ()) -> Iterator[KeyPath]:
+def _with_placeholder(value: Any, path: KeyPath = ()) -> Iterator[KeyPath]:
     if isinstance(value, dict):
         for key, item in value.items():
             if isinstance(item, str) and _STAND_IN in item:
                 yield (*path, key)
-            yield from _with_stand_in(item, (*path, key))
+            yield from _with_placeholder(item, (*path, key))
     elif isinstance(value, list):
         for place, item in enumerate(value):
-            yield from _with_stand_in(item, (*path, place))
+            yield from _with_placeholder(item, (*path, place))

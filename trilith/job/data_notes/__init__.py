@@ -1,4 +1,4 @@
 """Detect likely problems in a job's data before training, for the train, serve and validate commands.
 
-Interface: `notes.data_notes`, `ids.IdSample` and `ids.rounded_ids`.
+Interface: `notes.collect_data_warnings`, `ids.IdSample` and `ids.check_rounded_ids`.
 """

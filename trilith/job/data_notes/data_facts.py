@@ -21,11 +21,11 @@ from trilith.model.features import FidFeature
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import missing_fid, slot_prefix
 from trilith.model.recommender.impressions import CLICK
-from trilith.ps.stream import title_of
-from trilith.worker.stream.batching import Sizes
-from trilith.worker.stream.preparation import exploded, prepare, with_corrected_times
+from trilith.ps.stream import display_name
+from trilith.worker.stream.batching import OffsetSizes
+from trilith.worker.stream.preparation import correct_event_times, explode_records, prepare_batches
 from trilith.worker.stream.reader import StreamReader
-from trilith.worker.usability import Usability
+from trilith.worker.usability import UsabilityMonitor
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.model.features import FeatureSpec
     from trilith.worker.stream.micro_batch import MicroBatch
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 SAMPLE_RECORDS = 1_000
 # Sample the first, middle and last partition of each name pattern, for up to _MOST_KINDS patterns.
@@ -101,7 +101,7 @@ class DataFacts:
     rejection: SourceError | UnusableDataError | None = None
 
 
-def data_facts(plan: Plan) -> DataFacts:
+def profile_data(plan: Plan) -> DataFacts:
     """Sample and profile the data of a plan whose source is open.
 
     Raises the errors that would stop training at once: SourceError, or FeatureError for a missing column.
@@ -114,13 +114,13 @@ def data_facts(plan: Plan) -> DataFacts:
     seen = _SampleTotals(plan)
     for name in chosen:
         try:
-            length = _length(plan.source, name)
+            length = _partition_length(plan.source, name)
         except SourceError as error:
             failure = failure or error
             length = error.offset
         total = None if total is None or length is None else total + length
         for begin, end in sample_spans(length, count):
-            seen.add(_sample(plan, name, begin, end))
+            seen.add(_read_sample(plan, name, begin, end))
     return seen.facts(len(names), len(chosen), total, failure)
 
 
@@ -128,7 +128,7 @@ def partitions_to_sample(names: Sequence[str]) -> list[str]:
     """Choose partitions to sample: the first, middle and last of each group with similar names."""
     kinds: dict[str, list[str]] = {}
     for name in names:
-        kinds.setdefault(_DIGITS.sub("#", title_of(name)), []).append(name)
+        kinds.setdefault(_DIGITS.sub("#", display_name(name)), []).append(name)
     chosen = []
     for alike in list(kinds.values())[:_MOST_KINDS]:
         at = np.linspace(0, len(alike) - 1, min(len(alike), _PARTITIONS_OF_A_KIND))
@@ -147,10 +147,10 @@ def sample_spans(length: int | None, count: int) -> list[tuple[int, int]]:
     return [(begin, min(begin + SAMPLE_RECORDS, length)) for begin in begins]
 
 
-def _length(source: Source, partition: str) -> int | None:
+def _partition_length(source: Source, partition: str) -> int | None:
     """Return a partition's record count, or None if unbounded. Raises SourceError if it is damaged."""
     if isinstance(source, ContentAddressedSource):
-        return source.records(partition)
+        return source.count_records(partition)
     try:
         next(iter(source.read(partition, _BEYOND)), None)
     except CutShortError as error:
@@ -158,7 +158,7 @@ def _length(source: Source, partition: str) -> int | None:
     return None
 
 
-def _sample(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroBatch]:
+def _read_sample(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroBatch]:
     explode, max_jump_s = plan.examples.explode, plan.train.max_jump_s
     reader = StreamReader(
         plan.source,
@@ -166,7 +166,7 @@ def _sample(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroB
         columns=source_columns(plan.examples, plan.train),
         batch_size=SAMPLE_RECORDS,
         max_jump_us=None if max_jump_s is None else round(max_jump_s * _US),
-        sizes=None if explode is None else Sizes(explode.sizes),
+        sizes=None if explode is None else OffsetSizes(explode.sizes),
     )
     return reader.read([partition], [{partition: begin}], place=begin, stop=end)
 
@@ -174,51 +174,51 @@ def _sample(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroB
 class _SampleTotals:
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
-        self._usability = Usability(plan.train.max_unusable)
+        self._usability = UsabilityMonitor(plan.train.max_unusable)
         self._records = self._unusable = self._examples = self._retimed = 0
-        self._labels, self._labelled = 0.0, 0
+        self._label_sum, self._labeled_count = 0.0, 0
         # Whether a feed has records that are no impressions, whose labels are weights.
         self._has_events = False
         self._times: list[int] = []
-        self._blamed: Counter[tuple[str, str | None]] = Counter()
-        self._columns = _Columns(plan.examples.features)
+        self._rejection_counts: Counter[tuple[str, str | None]] = Counter()
+        self._columns = _ColumnStats(plan.examples.features)
         self._ids = IdSample(plan.examples.features)
-        self._revealed = LeakageDetector(plan.examples.features.layout)
+        self._leakage_detector = LeakageDetector(plan.examples.features.layout)
 
     def add(self, sample: Iterator[MicroBatch]) -> None:
         explode = self._plan.examples.explode
         for raw in sample:
             if (raw.event_ts_us < 0).any():
-                raw, retimed = with_corrected_times(raw)
+                raw, retimed = correct_event_times(raw)
                 self._retimed += retimed
             if len(raw.event_ts_us):
                 self._times += [int(raw.event_ts_us.min()), int(raw.event_ts_us.max())]
             if (delay := self._plan.train.delay) is not None:
-                _, reasons = delay.arrivals(raw.columns, raw.event_ts_us)
-                raw = raw.reject(reasons, delay.values(raw.columns, reasons))
-            examples = raw if explode is None else exploded(raw, explode)
+                _, reasons = delay.arrival_times(raw.columns, raw.event_ts_us)
+                raw = raw.reject(reasons, delay.format_times(raw.columns, reasons))
+            examples = raw if explode is None else explode_records(raw, explode)
             self._columns.add(examples)
             self._ids.add(examples.columns)
-            for prepared in prepare([raw], self._plan.examples, SystemClock()):
-                self._add(prepared)
+            for prepared in prepare_batches([raw], self._plan.examples, SystemClock()):
+                self._add_batch(prepared)
 
-    def _add(self, prepared: Prepared) -> None:
+    def _add_batch(self, prepared: PreparedBatch) -> None:
         records, batch = prepared.records, prepared.batch
         rejected = records.rejected
         self._records += records.end - records.begin
         self._unusable += len(rejected)
         self._usability.record(records.end - records.begin, rejected)
-        self._blamed.update((record.reason, record.value) for record in rejected)
+        self._rejection_counts.update((record.reason, record.value) for record in rejected)
         self._examples += batch.size
         if batch.impressions is not None:
             self._has_events |= bool(np.isnan(batch.impressions[:, CLICK]).any())
         if batch.labels is not None:
             first = batch.labels if batch.labels.ndim == 1 else batch.labels[:, 0]
             if not self._plan.examples.label.loss.of_numbers:
-                self._revealed.add(replace(batch, labels=first))
+                self._leakage_detector.add(replace(batch, labels=first))
             given = first[~np.isnan(first)]
-            self._labelled += len(given)
-            self._labels += float(given.sum(dtype=np.float64))
+            self._labeled_count += len(given)
+            self._label_sum += float(given.sum(dtype=np.float64))
 
     def facts(
         self, partitions: int, looked_at: int, total: int | None, failure: SourceError | None
@@ -239,23 +239,25 @@ class _SampleTotals:
             examples=self._examples,
             positives=None
             if of_numbers or self._has_events or not self._plan.train.metrics.has_labels
-            else round(self._labels),
-            mean_label=self._labels / self._labelled if of_numbers and self._labelled else None,
+            else round(self._label_sum),
+            mean_label=self._label_sum / self._labeled_count
+            if of_numbers and self._labeled_count
+            else None,
             first_us=min(self._times) if is_timed else None,
             last_us=max(self._times) if is_timed else None,
             columns=self._columns.facts(),
-            reasons=_reasons(self._blamed),
+            reasons=_summarize_rejections(self._rejection_counts),
             retimed=self._retimed,
-            notes=self._notes(),
+            notes=self._collect_warnings(),
             rejection=rejection,
         )
 
-    def _notes(self) -> list[str]:
+    def _collect_warnings(self) -> list[str]:
         notes = [] if self._plan.data_notes is None else [*self._plan.data_notes(self._plan.source)]
         reported = [note.split()[:3] for note in notes]
-        notes += [note for note in self._ids.notes() if note.split()[:3] not in reported]
+        notes += [note for note in self._ids.warnings() if note.split()[:3] not in reported]
         notes += map(nondeterminism_warning, self._columns.unsteady)
-        for name in self._revealed.names():
+        for name in self._leakage_detector.leaking_features():
             if not any(note.startswith(f"feature {name} reads ") for note in notes):
                 notes.append(
                     f"feature {name} determines the label in all samples, so it may be leaking the "
@@ -264,7 +266,7 @@ class _SampleTotals:
         return notes
 
 
-class _Columns:
+class _ColumnStats:
     def __init__(self, features: FeatureSpec) -> None:
         self._features = features
         # Computed columns whose function is not deterministic.
@@ -290,9 +292,9 @@ class _Columns:
             for column in feature.columns:
                 at = (feature.name, column)
                 if feature.reads == "number":
-                    numbers = rows.numbers(feature.name, column)
-                    self._missing[at] += int(numbers.missing.sum())
-                    self._widen(at, numbers.values[np.isfinite(numbers.values)])
+                    numbers = rows.numeric_column(feature.name, column)
+                    self._missing[at] += int(numbers.missing_mask.sum())
+                    self._update_range(at, numbers.values[np.isfinite(numbers.values)])
                 elif feature.is_vector:
                     vectors = extracted.dense[:, self._features.layout.spans[feature.name]]
                     self._missing[at] += int((~np.nan_to_num(vectors).any(axis=1)).sum())
@@ -303,7 +305,7 @@ class _Columns:
                     self._missing[at] += int(lacks.sum())
                     self._ids.setdefault(at, set()).update(fids[~absent].tolist())
 
-    def _widen(self, at: tuple[str, str], values: F64) -> None:
+    def _update_range(self, at: tuple[str, str], values: F64) -> None:
         if values.size:
             least, most = self._ranges.get(at, (np.inf, -np.inf))
             self._ranges[at] = (min(least, float(values.min())), max(most, float(values.max())))
@@ -329,7 +331,7 @@ class _Columns:
         return found
 
 
-def _reasons(blamed: Mapping[tuple[str, str | None], int]) -> list[ReasonFacts]:
+def _summarize_rejections(blamed: Mapping[tuple[str, str | None], int]) -> list[ReasonFacts]:
     counts: Counter[str] = Counter()
     values: dict[str, Counter[str]] = {}
     for (reason, value), count in blamed.items():

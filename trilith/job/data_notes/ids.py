@@ -11,9 +11,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.model.columns.arrow import take
+from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.missing import PLACEHOLDERS, USUAL
-from trilith.model.columns.values import SHOWN_CHARS, texts
+from trilith.model.columns.values import SHOWN_CHARS, as_strings
 from trilith.model.errors import FeatureError
 from trilith.model.features import History, ValueFeature
 from trilith.model.features.entries import is_missing
@@ -53,18 +53,18 @@ _SHAPING = re.compile("(?<=[^\x00-\x7f])[\u200c\u200d](?=.)")
 _HOW = "a `computed` column can normalize them"
 
 
-def check(poll: DataPreview) -> Iterator[str]:
+def check_ids(poll: DataPreview) -> Iterator[str]:
     """Yield warnings about suspicious IDs in the first records, such as placeholders or stray spaces."""
     sample, explode = IdSample(poll.examples.features), poll.examples.explode
     for records in [*poll.first_chunks()] or [head.columns for head in poll.heads]:
         first = records.slice(0, _MOST_RECORDS)
-        yield from rounded_ids(poll.examples.features, first)
+        yield from check_rounded_ids(poll.examples.features, first)
         with suppress(FeatureError):  # Training reports a missing column.
             sample.add(first if explode is None else explode.explode(first).columns)
-    yield from sample.notes()
+    yield from sample.warnings()
 
 
-def rounded_ids(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> Iterator[str]:
+def check_rounded_ids(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> Iterator[str]:
     """Yield a warning for each column of IDs with floats that are too large to be exact integers."""
     ids = {feature.column for feature in spec.features if isinstance(feature, ValueFeature)}
     for name, kind in zip(records.schema.names, records.schema.types, strict=True):
@@ -90,11 +90,11 @@ class IdSample:
         rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), self._spec.missing)
         for column, feature in self._features.items():
             if column in rows:
-                fids, values = feature.identified(rows)
-                present = texts(take(values, np.flatnonzero(~is_missing(fids))))[0]
+                fids, values = feature.fids_and_values(rows)
+                present = as_strings(take_rows(values, np.flatnonzero(~is_missing(fids))))[0]
                 self._values.setdefault(column, []).append(present)
 
-    def notes(self) -> Iterator[str]:
+    def warnings(self) -> Iterator[str]:
         """Yield one warning per problem found in the IDs. The first three words identify the problem."""
         features = self._spec.features
         owners = {feature.by for feature in features if isinstance(feature, History)}
@@ -108,7 +108,7 @@ class IdSample:
             # Filter in Arrow first, because most IDs are ordinary.
             is_odd = np.asarray(pc.match_substring_regex(values, _ODD, ignore_case=True))
             odd = dict(zip(values.filter(is_odd).to_pylist(), counts[is_odd].tolist(), strict=True))
-            yield from _lookalikes(column, odd)
+            yield from _check_lookalike_ids(column, odd)
             longest = int(np.asarray(pc.call_function("binary_length", [values])).max(initial=0))
             if longest > MOST_NAME_BYTES and self._features[column].name == self._spec.recommended:
                 yield (
@@ -116,45 +116,45 @@ class IdSample:
                     "so give them shorter IDs"
                 )
             found = {text: count for text, count in odd.items() if _is_placeholder(text)}
-            if (at := _outlier(counts)) is not None:
+            if (at := _dominant_id_index(counts)) is not None:
                 text = values[at].as_py()
                 if column in owned or _SUSPECTS.fullmatch(text.lower()):
                     found[text] = int(counts[at])
             if worst := sorted(found, key=lambda text: -found[text])[:5]:
                 yield (
-                    f"{column} seems to have placeholders: {', '.join(map(_shown, worst))} in "
+                    f"{column} seems to have placeholders: {', '.join(map(_quote_truncated, worst))} in "
                     f"{sum(found[text] for text in worst):,} of {counts.sum():,} sampled values; list "
                     "those that stand for no ID under `missing` in the job file"
                 )
 
 
-def _lookalikes(column: str, values: Collection[str]) -> Iterator[str]:
+def _check_lookalike_ids(column: str, values: Collection[str]) -> Iterator[str]:
     if spaced := next((text for text in values if text.strip(" \t") not in (text, "")), None):
         yield (
-            f"{column} has spaces around {_shown(spaced)}, which is a different ID from "
-            f"{_shown(spaced.strip())}; {_HOW}"
+            f"{column} has spaces around {_quote_truncated(spaced)}, which is a different ID from "
+            f"{_quote_truncated(spaced.strip())}; {_HOW}"
         )
     if apart := next((text for text in values if not unicodedata.is_normalized("NFC", text)), None):
         yield (
-            f"{column} has combining accents in {_shown(apart)}, which is a different ID from its "
+            f"{column} has combining accents in {_quote_truncated(apart)}, which is a different ID from its "
             f"precomposed (NFC) form; {_HOW}"
         )
     if formatted := next(filter(_FORMATTED.fullmatch, values), None):
         yield (
-            f"{column} has formatted numbers such as {_shown(formatted)}, which differ from the IDs in plain digits; "
+            f"{column} has formatted numbers such as {_quote_truncated(formatted)}, which differ from the IDs in plain digits; "
             "export the column as text"
         )
     for text in values:
-        if character := _invisible(text):
+        if character := _first_invisible_char(text):
             name = f"U+{ord(character):04X} {unicodedata.name(character, '')}".strip()
             yield (
-                f"{column} has the invisible character {name} in {_shown(text)}, so it differs from an ID that looks the "
+                f"{column} has the invisible character {name} in {_quote_truncated(text)}, so it differs from an ID that looks the "
                 f"same; {_HOW}"
             )
             return
 
 
-def _invisible(text: str) -> str | None:
+def _first_invisible_char(text: str) -> str | None:
     """Return the first character that cannot be seen, other than a space."""
     if text.isascii() and text.strip("\t").isprintable():
         return None
@@ -164,7 +164,7 @@ def _invisible(text: str) -> str | None:
     return None
 
 
-def _outlier(counts: I64) -> int | None:
+def _dominant_id_index(counts: I64) -> int | None:
     """Return the index of the most frequent ID if it is far more frequent than any other, or else None."""
     if len(counts) <= _LEAST_IDS:
         return None
@@ -178,5 +178,5 @@ def _is_placeholder(text: str) -> bool:
     return not bare or bare in _PLACEHOLDERS or _TEMPLATE.fullmatch(bare) is not None
 
 
-def _shown(text: str) -> str:
+def _quote_truncated(text: str) -> str:
     return repr(text if len(text) <= SHOWN_CHARS else f"{text[:SHOWN_CHARS]}…")

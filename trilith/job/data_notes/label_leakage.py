@@ -48,7 +48,7 @@ class LeakageDetector:
             if not self._add_numbers(name, batch.dense[usable, self._numbers.index(name)], labels):
                 del self._ranges[name]
 
-    def names(self) -> list[str]:
+    def leaking_features(self) -> list[str]:
         """Return the features that determine the label in all examples so far."""
         if (
             sum(self._counts.values()) < _LEAST_EXAMPLES

@@ -10,7 +10,7 @@ import numpy as np
 
 from trilith.base.units import format_duration
 from trilith.ingest.sources.memory import MemorySource
-from trilith.job.recipe.delay import delay_of
+from trilith.job.recipe.delay import resolve_delay
 from trilith.job.schema.document import ErrorLocations
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.model.assembly.assemble import ExampleSpec
 
 
-def check(poll: DataPreview) -> Iterator[str]:
+def check_label_leaks(poll: DataPreview) -> Iterator[str]:
     """Yield a warning for each feature that reads a label, directly or through a computed column."""
     if isinstance(poll.examples.label, EventWeights):
         return  # a recommender has no label that could leak
@@ -33,7 +33,7 @@ def check(poll: DataPreview) -> Iterator[str]:
     for feature in spec.features.features:
         for column in feature.columns:
             for raw in computed.get(column, (column,)):
-                label = next((name for name in reported if _holds(raw, name)), None)
+                label = next((name for name in reported if _contains_label(raw, name)), None)
                 if label is not None:
                     by_way = f"{column}, computed from {raw}" if column in computed else raw
                     yield (
@@ -42,7 +42,7 @@ def check(poll: DataPreview) -> Iterator[str]:
                     )
 
 
-def check_feed(poll: DataPreview) -> Iterator[str]:
+def check_feed_label(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if a feed's events lack the label's column, because that may have another name."""
     label, settings = poll.examples.label, poll.job.settings
     if not isinstance(label, EventWeights) or label.click is None:
@@ -53,7 +53,7 @@ def check_feed(poll: DataPreview) -> Iterator[str]:
     for head in poll.heads:
         columns, _ = poll.examples.features.with_computed(head.columns)
         rows = InputRows(columns, np.empty(0, np.int64), poll.examples.features.missing)
-        if rows.says(name):
+        if rows.has_typed_column(name):
             return
         with suppress(FeatureError):  # training reports it
             has_events |= bool(label.has_user(rows).any())
@@ -64,9 +64,12 @@ def check_feed(poll: DataPreview) -> Iterator[str]:
         )
 
 
-def check_delays(poll: DataPreview) -> Iterator[str]:
+def check_label_delays(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if one class's labels arrive much later, so that a replay ends with only that class."""
-    delay, time = delay_of(poll.job, ErrorLocations(poll.job.document)), poll.examples.event_time
+    delay, time = (
+        resolve_delay(poll.job, ErrorLocations(poll.job.document)),
+        poll.examples.event_time,
+    )
     if not (delay and delay.known_at and isinstance(time, EventTimeSpec)) or poll.examples.explode:
         return
     heads = poll.source.read("", 0) if isinstance(poll.source, MemorySource) else poll.heads
@@ -74,7 +77,7 @@ def check_delays(poll: DataPreview) -> Iterator[str]:
         rows = InputRows(poll.examples.features.with_computed(columns)[0], np.empty(0, np.int64))
         rows.encodings = poll.examples.encodings
         times, labels = time.extract(rows), poll.examples.label.extract(rows)
-        known, reasons = delay.arrivals(columns, times)
+        known, reasons = delay.arrival_times(columns, times)
         good = np.delete(np.arange(rows.size), [*{*reasons, *rows.rejections}])
         waits, is_positive = (known - times)[good], labels.reshape(rows.size, -1)[good, 0] > 0
         if 10 <= is_positive.sum() <= len(good) - 10:
@@ -101,5 +104,5 @@ def _label_columns(spec: ExampleSpec) -> Mapping[str, str]:
     return found
 
 
-def _holds(column: str, label: str) -> bool:
+def _contains_label(column: str, label: str) -> bool:
     return label == column or label.startswith(f"{column}.")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from trilith.job.data_notes import ids, labels, order, repeats, shared_users, slates, texts, times
 from trilith.job.data_notes.preview import DataPreview, first_records
-from trilith.job.opening.feedback import missing_join
+from trilith.job.opening.feedback import missing_join_reason
 from trilith.job.recipe.examples import is_unstable_sum, unstable_sum_warning
 from trilith.job.schema.join import JoinSection
 
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
 _USUAL_PAUSE_S: float = JoinSection.model_fields["idle"].default
 
 
-def _renamed_columns(poll: DataPreview) -> Iterable[str]:
+def _check_renamed_columns(poll: DataPreview) -> Iterable[str]:
     if not poll.heads:
         return ()
-    from trilith.ingest.sources.unrelated_files import note_of
+    from trilith.ingest.sources.unrelated_files import attached_rename_warning
 
-    return dict.fromkeys(filter(None, map(note_of, poll.heads)))
+    return dict.fromkeys(filter(None, map(attached_rename_warning, poll.heads)))
 
 
-def _short_pauses(poll: DataPreview) -> Iterator[str]:
+def _check_pause_tolerance(poll: DataPreview) -> Iterator[str]:
     """Warn if the join settings tolerate only short pauses of the event producers."""
     join = poll.job.settings.join
     if join is not None and max(join.idle, join.lateness) < _USUAL_PAUSE_S:
@@ -39,19 +39,19 @@ def _short_pauses(poll: DataPreview) -> Iterator[str]:
         )
 
 
-def _missing_join(poll: DataPreview) -> Iterator[str]:
-    if (reason := missing_join(poll.job)) is not None:
+def _check_missing_join(poll: DataPreview) -> Iterator[str]:
+    if (reason := missing_join_reason(poll.job)) is not None:
         yield f"feedback is rejected unless another job joins it: {reason}"
 
 
-def _only_numbers(poll: DataPreview) -> Iterator[str]:
+def _check_numeric_only_model(poll: DataPreview) -> Iterator[str]:
     """Warn if a linear model has no IDs, and therefore takes one default step for each large batch."""
     settings, features = poll.job.settings, poll.examples.features
     is_tuned = settings.train.batch_size or settings.dense.optimizer or settings.labels
     if (
         settings.model.kind == "logistic"
         and features.dense
-        and not (features.with_fids or is_tuned)
+        and not (features.fid_features or is_tuned)
     ):
         column = features.dense[0].columns[0]
         yield (
@@ -62,7 +62,7 @@ def _only_numbers(poll: DataPreview) -> Iterator[str]:
         )
 
 
-def _unstable_sums(poll: DataPreview) -> Iterator[str]:
+def _check_unstable_sums(poll: DataPreview) -> Iterator[str]:
     """Warn about each history whose `pooling: sum` can make training diverge."""
     for feature in poll.examples.features.features:
         if is_unstable_sum(feature, poll.job):
@@ -71,26 +71,26 @@ def _unstable_sums(poll: DataPreview) -> Iterator[str]:
 
 # Each check yields warnings that name the setting to fix.
 _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
-    _renamed_columns,  # first, so that the reader does not log the same warning again
-    order.check,
-    times.check,
-    labels.check,
-    labels.check_feed,
-    labels.check_delays,
-    ids.check,
-    texts.check_lists,
-    repeats.check,
-    shared_users.check,
-    slates.check_undeclared,
-    slates.check_shared_ids,
-    _short_pauses,
-    _missing_join,
-    _only_numbers,
-    _unstable_sums,
+    _check_renamed_columns,  # first, so that the reader does not log the same warning again
+    order.check_time_order,
+    times.check_timestamps,
+    labels.check_label_leaks,
+    labels.check_feed_label,
+    labels.check_label_delays,
+    ids.check_ids,
+    texts.check_list_separators,
+    repeats.check_duplicate_events,
+    shared_users.check_shared_users,
+    slates.check_undeclared_slates,
+    slates.check_shared_slate_ids,
+    _check_pause_tolerance,
+    _check_missing_join,
+    _check_numeric_only_model,
+    _check_unstable_sums,
 )
 
 
-def data_notes(
+def collect_data_warnings(
     job: LoadedJob, examples: ExampleSpec, source: Source | None, *, workers: int = 1
 ) -> list[str]:
     """Return one-line warnings about the first records. Without a source, only the settings are checked."""

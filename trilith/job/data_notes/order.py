@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.event_times import timed
+from trilith.ingest.stream.event_times import timed_chunks
 from trilith.ingest.stream.events import close_stream
 from trilith.job.schema.event_source import FilesSource
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.ps.stream import title_of
+from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -28,7 +28,7 @@ _LEAST_TIMES = 8
 _LATE_SHARE = 0.2
 
 
-def check(poll: DataPreview) -> Iterator[str]:
+def check_time_order(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if a file is in reverse time order, or is sorted by something else."""
     event_time, section = poll.examples.event_time, poll.job.settings.source
     if not isinstance(section, FilesSource) or not isinstance(event_time, EventTimeSpec):
@@ -39,10 +39,10 @@ def check(poll: DataPreview) -> Iterator[str]:
         partition = head.span.partition
         read = partial(poll.source.read, partition)
         times = _first_times(read, event_time, poll.job.settings.train.max_jump_s)
-        how = _disorder(times, section.lateness)
+        how = _describe_disorder(times, section.lateness)
         if how is not None:
             yield (
-                f"{title_of(partition)} {how}: set source.order_by: {event_time.column} to train in "
+                f"{display_name(partition)} {how}: set source.order_by: {event_time.column} to train in "
                 "time order"
             )
             return
@@ -51,7 +51,7 @@ def check(poll: DataPreview) -> Iterator[str]:
 def _first_times(
     read: Callable[[int], Iterator[EventChunk]], spec: EventTimeSpec, max_jump_s: float | None
 ) -> I64:
-    chunks = timed(read, 0, spec, None if max_jump_s is None else round(max_jump_s * _US))
+    chunks = timed_chunks(read, 0, spec, None if max_jump_s is None else round(max_jump_s * _US))
     try:
         times = next((chunk.event_ts_us for chunk in chunks), np.empty(0, np.int64))
     except SourceError:
@@ -62,7 +62,7 @@ def _first_times(
     return believed
 
 
-def _disorder(times: I64, lateness_s: float | None) -> str | None:
+def _describe_disorder(times: I64, lateness_s: float | None) -> str | None:
     if len(times) < _LEAST_TIMES:
         return None
     steps = np.diff(times)

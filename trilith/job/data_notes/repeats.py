@@ -12,7 +12,7 @@ from trilith.ingest.sources.memory import MemorySource
 from trilith.ingest.stream.events import close_stream, row_text
 from trilith.job.schema.event_source import FilesSource, unique_column
 from trilith.model.assembly.event_time import OffsetClock
-from trilith.model.columns.values import identifiers
+from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids, missing_fid
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ _GENERAL = frozenset({"id", "uuid"})
 _NO_SLOT = np.uint64(0)
 
 
-def check(poll: DataPreview) -> Iterator[str]:
+def check_duplicate_events(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if the first records contain duplicate events and source.unique is not set."""
     source = poll.job.settings.source
     if not isinstance(source, FilesSource) or unique_column(source) is not None:
@@ -44,13 +44,13 @@ def check(poll: DataPreview) -> Iterator[str]:
     is_timed = not isinstance(poll.examples.event_time, OffsetClock)
     names = _NAMES | _GENERAL if is_timed else _NAMES
     try:
-        head, found = _head(poll, source, poll.source.files[0], names)
+        head, found = _read_id_columns(poll, source, poll.source.files[0], names)
     except SourceError:
         return
     if head is None:
         return
     for name in found:
-        repeated = _repeated(head, name)
+        repeated = _count_repeats(head, name)
         if repeated:
             yield (
                 f"{repeated:,} of the first {head.columns.num_rows:,} records have the {name} of an "
@@ -60,26 +60,26 @@ def check(poll: DataPreview) -> Iterator[str]:
             return
 
 
-def _head(
+def _read_id_columns(
     poll: DataPreview, section: Any, file: DataFile, names: frozenset[str]
 ) -> tuple[EventChunk | None, Sequence[str]]:
-    from trilith.job.opening.reader import reader_of
+    from trilith.job.opening.reader import make_reader
 
-    known = reader_of(section, []).columns(file)
+    known = make_reader(section, []).columns(file)
     found = [name for name in known if re.sub("[^a-z]", "", name.lower()) in names]
     if not found:
         return None, ()
     wanted = [name for name in poll.examples.columns if name in known]
-    chunks = reader_of(section, list(dict.fromkeys([*wanted, *found]))).read(file, 0)
+    chunks = make_reader(section, list(dict.fromkeys([*wanted, *found]))).read(file, 0)
     try:
         return next(chunks, None), found
     finally:
         close_stream(chunks)
 
 
-def _repeated(head: EventChunk, name: str) -> int:
+def _count_repeats(head: EventChunk, name: str) -> int:
     """Count the records that repeat an earlier value of column `name`. Return 0 if it is not an event ID."""
-    column, _ = identifiers(head.columns.column(name))
+    column, _ = to_identifiers(head.columns.column(name))
     fids = column_fids(_NO_SLOT, column)
     distinct, first, numbers = np.unique(fids, return_index=True, return_inverse=True)
     again = np.flatnonzero(first[numbers] != np.arange(len(fids)))

@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from trilith.job.data_notes.preview import DataPreview
 
 
-def check(poll: DataPreview) -> Iterator[str]:
+def check_shared_users(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if two partitions have events of the same user in the period that both previews cover."""
     model = poll.job.settings.model
     if not isinstance(model, RecommenderModel) or poll.workers < 2:
         return
-    for pair in combinations(_events(poll, model.user), 2):
+    for pair in combinations(_users_and_times(poll, model.user), 2):
         # Partitions that follow each other in time, such as daily files, are never read side by side.
         begin_us = max(times_us.min() for _, times_us in pair)
         end_us = min(times_us.max() for _, times_us in pair)
@@ -40,10 +40,10 @@ def check(poll: DataPreview) -> Iterator[str]:
             return
 
 
-def _events(poll: DataPreview, user: str) -> Iterator[tuple[U64, I64]]:
+def _users_and_times(poll: DataPreview, user: str) -> Iterator[tuple[U64, I64]]:
     """Yield the users and times of each previewed partition's first events."""
     features, event_time = poll.examples.features, poll.examples.event_time
-    feature = {feature.name: feature for feature in features.with_fids}[user]
+    feature = {feature.name: feature for feature in features.fid_features}[user]
     for records in [*poll.first_chunks()] or [head.columns for head in poll.heads]:
         times_us = np.zeros(records.num_rows, np.int64)
         rows = InputRows(records, times_us, features.missing)

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features.slates import is_in_slate, slate_keys
 from trilith.model.recommender.events import EventWeights
-from trilith.ps.stream import title_of
+from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -26,17 +26,21 @@ _LEAST_IDS = 30
 _REPEATED = 0.4
 
 
-def check_undeclared(poll: DataPreview) -> Iterator[str]:
-    return undeclared_slates(poll.examples, poll.first_chunks())
+def check_undeclared_slates(poll: DataPreview) -> Iterator[str]:
+    return slate_warnings(poll.examples, poll.first_chunks())
 
 
-def undeclared_slates(examples: ExampleSpec, chunks: Iterator[pa.RecordBatch]) -> Iterator[str]:
+def slate_warnings(examples: ExampleSpec, chunks: Iterator[pa.RecordBatch]) -> Iterator[str]:
     """Warn if consecutive records look like one slate but the job names no slate column, which leaks labels."""
     features = examples.features
     if isinstance(examples.label, EventWeights):
         return  # a recommender has no slates
     is_declared = examples.explode is not None or features.slate_columns
-    if is_declared or not features.is_live or not isinstance(examples.event_time, EventTimeSpec):
+    if (
+        is_declared
+        or not features.is_stateful
+        or not isinstance(examples.event_time, EventTimeSpec)
+    ):
         return
     records, time = next(chunks, None), examples.event_time.column
     if records is None:
@@ -44,7 +48,7 @@ def undeclared_slates(examples: ExampleSpec, chunks: Iterator[pa.RecordBatch]) -
     times = slate_keys(records, [time], features.missing)
     for name in (
         feature.columns[0]
-        for feature in features.with_fids
+        for feature in features.fid_features
         if feature.columns and not feature.has_many
     ):
         ids = slate_keys(records, [name], features.missing)
@@ -58,7 +62,7 @@ def undeclared_slates(examples: ExampleSpec, chunks: Iterator[pa.RecordBatch]) -
             return
 
 
-def check_shared_ids(poll: DataPreview) -> Iterator[str]:
+def check_shared_slate_ids(poll: DataPreview) -> Iterator[str]:
     """Warn if the same slate ID occurs in several partitions of the stream."""
     column = poll.job.settings.slate_column
     if column is None:
@@ -69,7 +73,7 @@ def check_shared_ids(poll: DataPreview) -> Iterator[str]:
     for first, other in combinations(keys, 2):
         if is_in_slate(np.intersect1d(keys[first], keys[other])).any():
             yield (
-                f"{title_of(first)} and {title_of(other)} share values of {column}. If those are different slates, give them "
+                f"{display_name(first)} and {display_name(other)} share values of {column}. If those are different slates, give them "
                 "different IDs. If they are one slate, use one worker or keep each slate in one partition: otherwise a label "
                 "is trained on before the rest of its slate is predicted, and metrics are too good"
             )

@@ -23,17 +23,19 @@ _BLANKS_WITHIN = re.compile(r"\[\s*[^\s,'\"\[\]]+(?:\s+[^\s,'\"\[\]]+)*\s*\]")
 _WITHOUT_QUOTES = re.compile(r"\{[^{}:\"]*\}|\[[^\[\]'\"]*\]")
 
 
-def check_lists(poll: DataPreview) -> Iterator[str]:
+def check_list_separators(poll: DataPreview) -> Iterator[str]:
     """Yield a warning for each multi-valued feature whose separator does not match its strings."""
     for feature in poll.examples.features.features:
         if isinstance(feature, ValueFeature) and feature.has_many:
-            texts = _texts(poll, feature.column)
-            advice = _advice(texts, feature.separator) if len(texts) >= _LEAST_TEXTS else None
+            texts = _sample_strings(poll, feature.column)
+            advice = (
+                _separator_advice(texts, feature.separator) if len(texts) >= _LEAST_TEXTS else None
+            )
             if advice is not None:
                 yield f"feature {feature.name} reads strings such as {texts[0]!r} {advice}"
 
 
-def _texts(poll: DataPreview, column: str) -> list[str]:
+def _sample_strings(poll: DataPreview, column: str) -> list[str]:
     found: set[str] = set()
     count = 0
     for head in poll.heads:
@@ -44,7 +46,7 @@ def _texts(poll: DataPreview, column: str) -> list[str]:
     return sorted(found, key=lambda text: (-len(text), text)) if count >= _LEAST_TEXTS else []
 
 
-def _advice(texts: Sequence[str], separator: str | None) -> str | None:
+def _separator_advice(texts: Sequence[str], separator: str | None) -> str | None:
     if all(map(_BLANKS_WITHIN.fullmatch, texts)) and any(
         " " in text.strip("[ ]") for text in texts
     ):

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import where
+from trilith.ingest.arrow import filter_rows
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.times import AUTO, EXCEL
-from trilith.model.columns.values import shown
+from trilith.model.columns.values import format_scalar
 from trilith.model.features.rows import InputRows
 
 if TYPE_CHECKING:
@@ -46,47 +46,49 @@ _DAYS = (
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p", ", %H:%M:%S")
 
 
-def check(poll: DataPreview) -> Iterator[str]:
+def check_timestamps(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if timestamps are implausible or cannot be parsed."""
     spec = poll.examples.event_time
     if poll.job.settings.event_time is None or not isinstance(spec, EventTimeSpec):
         return
     for head in poll.heads:
-        note = _record(spec, head.columns)
+        note = _timestamp_warning(spec, head.columns)
         if note is not None:
             yield note
             return
 
 
-def _record(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
-    numbers = numbers_of(_rows(columns).scalars("event_time", spec.column))
-    columns = where(columns, ~numbers.missing)
+def _timestamp_warning(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
+    numbers = parse_numbers(_as_input_rows(columns).scalar_column("event_time", spec.column))
+    columns = filter_rows(columns, ~numbers.missing_mask)
     if not columns.num_rows:
         return None
-    values, times = numbers.values[~numbers.missing], _times(spec, columns)
+    values, times = numbers.values[~numbers.missing_mask], _parse_times(spec, columns)
     # A few bad timestamps do not indicate a wrong setting.
-    if len(times) == len(values) and _are_likely(np.sort(times)[len(times) // 2 :][:1], 1):
+    if len(times) == len(values) and _are_plausible(np.sort(times)[len(times) // 2 :][:1], 1):
         return None
-    found = f"{spec.column} holds {shown(columns[spec.column][0])}"
+    found = f"{spec.column} holds {format_scalar(columns[spec.column][0])}"
     if np.isnan(values).any():
         if len(times):
             return None
-        fitting = _fitting(spec, columns, map("".join, product(_DAYS, _CLOCKS)))
+        fitting = _matching_formats(spec, columns, map("".join, product(_DAYS, _CLOCKS)))
         way = (
             " or ".join(f'"{time_format}"' for time_format in fitting[:2])
             or "a matching strptime pattern"
         )
         return f"{found}, which is not read as a time: set event_time.format: {way}"
     written = [
-        time_format for time_format in _WRITTEN if values.min() >= 10 ** (_digits(time_format) - 1)
+        time_format
+        for time_format in _WRITTEN
+        if values.min() >= 10 ** (_pattern_digit_count(time_format) - 1)
     ]
     others = (*written, *_LARGE, *(_SMALL if spec.format == AUTO else ()))
-    fitting = _fitting(spec, columns, others)
-    read = f"read as {_shown(times[0])}" if len(times) else "which is not read as a time"
+    fitting = _matching_formats(spec, columns, others)
+    read = f"read as {_format_time(times[0])}" if len(times) else "which is not read as a time"
     if fitting:
         key = f'format: "{fitting[0]}"' if "%" in fitting[0] else f"unit: {fitting[0]}"
-        other = _times(replace(spec, format=fitting[0]), columns)[0]
-        return f"{found}, {read}; with event_time.{key} it is {_shown(other)}"
+        other = _parse_times(replace(spec, format=fitting[0]), columns)[0]
+        return f"{found}, {read}; with event_time.{key} it is {_format_time(other)}"
     if spec.format != AUTO or not len(times):
         return None
     return (
@@ -95,35 +97,39 @@ def _record(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
     )
 
 
-def _fitting(spec: EventTimeSpec, columns: pa.RecordBatch, formats: Iterable[str]) -> Sequence[str]:
+def _matching_formats(
+    spec: EventTimeSpec, columns: pa.RecordBatch, formats: Iterable[str]
+) -> Sequence[str]:
     return [
         time_format
         for time_format in formats
-        if _are_likely(_times(replace(spec, format=time_format), columns), columns.num_rows)
+        if _are_plausible(
+            _parse_times(replace(spec, format=time_format), columns), columns.num_rows
+        )
     ]
 
 
-def _are_likely(times: I64, count: int) -> bool:
+def _are_plausible(times: I64, count: int) -> bool:
     """Return whether there are `count` times and all of them are plausible."""
     return len(times) == count and bool(
         ((times >= _FIRST_LIKELY_US) & (times < _LAST_LIKELY_US)).all()
     )
 
 
-def _times(spec: EventTimeSpec, columns: pa.RecordBatch) -> I64:
-    rows = _rows(columns)
+def _parse_times(spec: EventTimeSpec, columns: pa.RecordBatch) -> I64:
+    rows = _as_input_rows(columns)
     times = spec.extract(rows)
     return np.delete(times, list(rows.rejections))
 
 
-def _rows(columns: pa.RecordBatch) -> InputRows:
+def _as_input_rows(columns: pa.RecordBatch) -> InputRows:
     return InputRows(columns, np.empty(0, np.int64))
 
 
-def _digits(pattern: str) -> int:
+def _pattern_digit_count(pattern: str) -> int:
     """Return the number of digits in a pattern: two per directive, and four for %Y."""
     return len(pattern) + 2 * pattern.count("%Y")
 
 
-def _shown(time_us: int) -> str:
+def _format_time(time_us: int) -> str:
     return f"{datetime.fromtimestamp(int(time_us) / 1e6, UTC):%Y-%m-%d %H:%M} UTC"

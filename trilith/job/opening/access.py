@@ -19,25 +19,27 @@ if TYPE_CHECKING:
 LAST_PORT = 65_535
 
 
-def access(job: LoadedJob, errors: ErrorLocations, service: str, section: Any) -> dict[str, Any]:
+def service_access(
+    job: LoadedJob, errors: ErrorLocations, service: str, section: Any
+) -> dict[str, Any]:
     """Return the TLS settings and tokens of the job file section `service`. Raises JobFileError."""
     return {
-        "tls": None if section.tls is None else _tls(job, section.tls),
+        "tls": None if section.tls is None else _resolve_tls(job, section.tls),
         "tokens": tuple(
-            _token(job, errors, (service, "tokens", number), token)
+            _resolve_token(job, errors, (service, "tokens", number), token)
             for number, token in enumerate(section.tokens)
         ),
     }
 
 
-def _tls(job: LoadedJob, section: TlsSection) -> Tls:
+def _resolve_tls(job: LoadedJob, section: TlsSection) -> Tls:
     """Resolve the TLS paths. The files are read later, by the process that opens the port."""
-    path = job.document.path
+    path = job.document.resolve_path
     ca = None if section.ca is None else path(section.ca)
     return Tls(path(section.cert), path(section.private_key), ca)
 
 
-def _token(
+def _resolve_token(
     job: LoadedJob, errors: ErrorLocations, place: KeyPath, section: TokenSection
 ) -> TokenSource:
     if (section.file is None) == (section.env is None):
@@ -52,17 +54,17 @@ def _token(
             "this key names an environment variable that is not set; set it, or correct the name",
         )
     with errors.located_at(*place):
-        file = None if section.file is None else job.document.path(section.file)
+        file = None if section.file is None else job.document.resolve_path(section.file)
         return TokenSource(text, file, section.calls_per_s, section.feedback_only)
 
 
-def token_variables(settings: JobSettings) -> list[str]:
+def token_env_variables(settings: JobSettings) -> list[str]:
     services = (settings.serve, settings.events, settings.admin, settings.status_page)
     tokens: list[Any] = [token for service in services if service for token in service.tokens]
     return [token.env for token in tokens if token.env is not None]
 
 
-def _address(errors: ErrorLocations, section: str, listen: str) -> tuple[str, int]:
+def _parse_listen_address(errors: ErrorLocations, section: str, listen: str) -> tuple[str, int]:
     host, port = host_and_port(listen)
     if port > LAST_PORT:
         errors.reject(
@@ -72,12 +74,12 @@ def _address(errors: ErrorLocations, section: str, listen: str) -> tuple[str, in
     return host, port
 
 
-def admin_section(job: LoadedJob, errors: ErrorLocations) -> AdminSection | None:
+def resolve_admin_section(job: LoadedJob, errors: ErrorLocations) -> AdminSection | None:
     """Return the resolved admin section, or None if it is off. Raises JobFileError."""
     section = job.settings.admin
     if section is None:
         return None
-    host, port = _address(errors, "admin", section.listen)
+    host, port = _parse_listen_address(errors, "admin", section.listen)
     missing = [name for name in ("tokens", "tls") if not getattr(section, name)]
     if missing and not is_loopback(host):
         errors.reject(
@@ -85,22 +87,24 @@ def admin_section(job: LoadedJob, errors: ErrorLocations) -> AdminSection | None
             f"found {section.listen}, which other machines reach, so anyone could roll the model back: "
             f"add admin.{' and admin.'.join(missing)}, or listen on 127.0.0.1:{port}",
         )
-    return replace(section, host=host, port=port, **access(job, errors, "admin", section))
+    return replace(section, host=host, port=port, **service_access(job, errors, "admin", section))
 
 
-def status_page_section(job: LoadedJob, errors: ErrorLocations) -> StatusPageSection | None:
+def resolve_status_page_section(job: LoadedJob, errors: ErrorLocations) -> StatusPageSection | None:
     """Return the resolved status_page section, or None if it is off. Raises JobFileError."""
     section = job.settings.status_page
     if section is None:
         return None
-    host, port = _address(errors, "status_page", section.listen)
+    host, port = _parse_listen_address(errors, "status_page", section.listen)
     if not section.tokens and not is_loopback(host):
         errors.reject(
             ("status_page", "listen"),
             f"found {section.listen}, which other machines reach: add status_page.tokens, or listen on "
             f"127.0.0.1:{port}",
         )
-    return replace(section, host=host, port=port, **access(job, errors, "status_page", section))
+    return replace(
+        section, host=host, port=port, **service_access(job, errors, "status_page", section)
+    )
 
 
 def host_and_port(text: str) -> tuple[str, int]:

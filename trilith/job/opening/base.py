@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
 from trilith.base.errors import NoStoreError
-from trilith.job.opening.runtime import store_section
+from trilith.job.opening.runtime import resolve_store_section
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.job_file import parse_job
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.serving_record import ModelSource
 
 
-def base_source(job: LoadedJob, errors: ErrorLocations) -> ModelSource | None:
+def read_base_model_source(job: LoadedJob, errors: ErrorLocations) -> ModelSource | None:
     """Read the base model's job file, or return None if there is no base. Raises JobFileError."""
     section = job.settings.base
     if section is None:
@@ -29,7 +29,7 @@ def base_source(job: LoadedJob, errors: ErrorLocations) -> ModelSource | None:
     from trilith.ps.store.serving_record import ModelSource
 
     with errors.located_at("base", "job"):
-        file = job.document.path(section.job)
+        file = job.document.resolve_path(section.job)
     try:
         text = file.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
@@ -38,7 +38,7 @@ def base_source(job: LoadedJob, errors: ErrorLocations) -> ModelSource | None:
     return ModelSource("", text, str(file), str(file.parent), store)
 
 
-def bases_of(
+def open_base_models(
     job: LoadedJob,
     errors: ErrorLocations,
     build_spec: Callable[[LoadedJob], ModelSpec],
@@ -50,7 +50,7 @@ def bases_of(
     there is no snapshot yet.
     """
     section = job.settings.base
-    source = source or base_source(job, errors)
+    source = source or read_base_model_source(job, errors)
     if section is None or source is None:
         return None
     other = parse_job(
@@ -60,7 +60,7 @@ def bases_of(
         errors.reject(("base", "job"), f"base job {other.name} must not have a base itself")
     spec, store = (
         build_spec(other),
-        store_section(other, ErrorLocations(other.document), source.store),
+        resolve_store_section(other, ErrorLocations(other.document), source.store),
     )
     if spec.examples.label.loss.name != Defaults(job).loss.name or other.settings.labels:
         errors.reject(

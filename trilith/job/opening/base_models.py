@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Self
 from weakref import WeakValueDictionary
 
 from trilith.base.errors import NoCheckpointError, PsError, SpecError
-from trilith.base.redaction import printable_url
+from trilith.base.redaction import redact_url
 from trilith.job.opening.checkpoint import Checkpoint
 from trilith.model.features.pair_counts import PairCount
 from trilith.ps.features import feature_differences
@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 logger.setLevel(logging.INFO)
 
 
-class StoredBase:
+class StoredBaseModel:
     """A frozen base model loaded from a snapshot. `number` is the snapshot's creation time in microseconds."""
 
     def __init__(self, number: int, predictor: Predictor) -> None:
@@ -48,21 +48,21 @@ class StoredBase:
 
 
 # The base models loaded in this process, by store URL and number.
-_HELD: WeakValueDictionary[tuple[str, int], StoredBase] = WeakValueDictionary()
+_HELD: WeakValueDictionary[tuple[str, int], StoredBaseModel] = WeakValueDictionary()
 _READING = threading.RLock()
 
 
 @dataclass(slots=True)
-class _Newest:
+class _NewestBaseModel:
     """The newest loaded base model, and the names of the snapshots rejected as incompatible."""
 
-    base: StoredBase | None = None
+    base: StoredBaseModel | None = None
     polled_s: float | None = None
     rejected: set[str] = field(default_factory=set)
 
-    def __reduce__(self) -> tuple[type[_Newest], tuple[()]]:
+    def __reduce__(self) -> tuple[type[_NewestBaseModel], tuple[()]]:
         """Pickle as an empty cache, because each process loads its own base model."""
-        return _Newest, ()
+        return _NewestBaseModel, ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +77,9 @@ class StoredBases:
     clock: Clock
     poll_every_s: float
     features: Features | None = None
-    _newest: _Newest = field(default_factory=_Newest, repr=False)
+    _newest: _NewestBaseModel = field(default_factory=_NewestBaseModel, repr=False)
 
-    def beneath(self, features: Features) -> Self:
+    def with_features(self, features: Features) -> Self:
         return replace(self, features=features)
 
     def snapshots(self) -> list[Snapshot]:
@@ -91,27 +91,27 @@ class StoredBases:
         ]
         if not found:
             raise NoCheckpointError(
-                f"store {printable_url(self.url)} has no snapshot to use as a base model; train job "
-                f"{self.spec.name}, then run: ps-admin snapshot create -t {printable_url(self.url)}"
+                f"store {redact_url(self.url)} has no snapshot to use as a base model; train job "
+                f"{self.spec.name}, then run: ps-admin snapshot create -t {redact_url(self.url)}"
             )
         return sorted(found, key=lambda snapshot: snapshot.created_us, reverse=True)
 
     def check(self) -> None:
         """Raise SpecError if none of the store's snapshots is compatible with this job's features."""
         snapshots = self.snapshots()
-        if all(self._invalid_record(snapshot) for snapshot in snapshots):
+        if all(self._incompatibility_reason(snapshot) for snapshot in snapshots):
             raise SpecError(
-                f"snapshot {snapshots[0].name} cannot be the base model: {self._invalid_record(snapshots[0])}"
+                f"snapshot {snapshots[0].name} cannot be the base model: {self._incompatibility_reason(snapshots[0])}"
             )
 
-    def newest(self) -> int:
+    def newest_number(self) -> int:
         newest, now_s = self._newest, self.clock.monotonic_s()
         if newest.polled_s is None or now_s - newest.polled_s >= self.poll_every_s:
             newest.polled_s = now_s
-            threading.Thread(target=self._look, name="bases", daemon=True).start()
+            threading.Thread(target=self._try_poll, name="bases", daemon=True).start()
         return 0 if newest.base is None else newest.base.number
 
-    def base(self, number: int) -> StoredBase:
+    def get_base_model(self, number: int) -> StoredBaseModel:
         """Return the base model with this version number, or a newer one (with a warning) if it was deleted."""
         held = _HELD.get((self.url, number)) if number else self._newest.base
         if held is not None:
@@ -122,35 +122,37 @@ class StoredBases:
                 (snapshot for snapshot in snapshots if snapshot.created_us == number), None
             )
             if chosen is None:
-                fitting = (snapshot for snapshot in snapshots if not self._invalid_record(snapshot))
+                fitting = (
+                    snapshot for snapshot in snapshots if not self._incompatibility_reason(snapshot)
+                )
                 chosen = next(fitting, None)
                 if chosen is None or chosen.created_us < number:
                     raise NoCheckpointError(
-                        f"the base model is no longer in store {printable_url(self.url)}, and no newer "
+                        f"the base model is no longer in store {redact_url(self.url)}, and no newer "
                         f"snapshot is compatible; train job {self.spec.name} again and create a snapshot"
                     )
                 if number:
                     logger.warning(
                         "the base model is no longer in store %s; using snapshot %s instead",
-                        printable_url(self.url),
+                        redact_url(self.url),
                         chosen.name,
                     )
-            found = self._read(chosen)
+            found = self._load_snapshot(chosen)
             if number:
                 _HELD[self.url, number] = found
             else:
                 self._newest.base = found
             return found
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Load the newest compatible snapshot, unless it is loaded already. Raises StoreError."""
         newest = self._newest
         for snapshot in self.snapshots():
             if newest.base is not None and snapshot.created_us <= newest.base.number:
                 return
-            invalid_record = self._invalid_record(snapshot)
+            invalid_record = self._incompatibility_reason(snapshot)
             if not invalid_record:
-                newest.base = self._read(snapshot)
+                newest.base = self._load_snapshot(snapshot)
                 logger.info(
                     "using snapshot %s as the base model from the next event on", snapshot.name
                 )
@@ -161,27 +163,27 @@ class StoredBases:
                     "snapshot %s cannot be this job's base model: %s", snapshot.name, invalid_record
                 )
 
-    def _look(self) -> None:
+    def _try_poll(self) -> None:
         try:
-            self.look()
+            self.refresh()
         except PsError as error:
             logger.warning(
                 "cannot read a newer base model, so the current one stays in use: %s", error
             )
 
-    def _read(self, snapshot: Snapshot) -> StoredBase:
+    def _load_snapshot(self, snapshot: Snapshot) -> StoredBaseModel:
         key = self.url, snapshot.created_us
         with _READING:
             held = _HELD.get(key)
             if held is None:
                 location = open_location(self.url)
                 checkpoint = Checkpoint.of(self.spec, location, snapshot.manifest, logger.warning)
-                held = _HELD[key] = StoredBase(
+                held = _HELD[key] = StoredBaseModel(
                     snapshot.created_us, checkpoint.predictor(self.clock)
                 )
             return held
 
-    def _invalid_record(self, snapshot: Snapshot) -> str:
+    def _incompatibility_reason(self, snapshot: Snapshot) -> str:
         manifest = snapshot.manifest
         if not manifest.holds_model:
             return f"it was created before job {self.spec.name} had trained"

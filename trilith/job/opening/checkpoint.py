@@ -17,21 +17,21 @@ from trilith.base.errors import (
     NoCheckpointError,
     NoStoreError,
 )
-from trilith.job.model_spec import ModelSpec, TrainedModel, spread
+from trilith.job.model_spec import ModelSpec, TrainedModel, redistribute_shards
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.shard.headers import check_weights
 from trilith.ps.store.catalog import CheckpointCatalog, find_manifest
-from trilith.ps.store.compatibility import differences
-from trilith.ps.store.description import describe
+from trilith.ps.store.compatibility import find_incompatibilities
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.reset_filter import filter_for
-from trilith.ps.store.restore import resliced_dense, taken_over
+from trilith.ps.store.reset_filter import build_reset_filter
+from trilith.ps.store.restore import adapt_block, reslice_dense
 from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.ps.store.serving_record import HeldModels, read_serving_record
-from trilith.ps.store.snapshots import is_held
+from trilith.ps.store.snapshots import is_publishing_paused
 from trilith.ps.store.whole_shard import read_shard_pieces
-from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.sharded.part import NO_BUCKETS
 
 if TYPE_CHECKING:
@@ -66,14 +66,16 @@ class Checkpoint:
                 f"checkpoint {manifest.at.epoch} of store {location.url} holds no model yet; "
                 "train the job first"
             )
-        fitted = ModelSpec.of(spec).fitted(TrainedModel(manifest.description, is_loaded=True))
+        fitted = ModelSpec.of(spec).with_stored_model(
+            TrainedModel(manifest.description, is_loaded=True)
+        )
         return cls(fitted, location, manifest, notify)
 
     def shard_specs(self) -> tuple[ShardSpec, ...]:
         """Return the shard specs for the checkpoint's shard count. Raises IncompatibleModelError."""
         specs, count = self.spec.shards, len(self.manifest.shards)
-        specs = specs if len(specs) == count else spread(specs, count)
-        if found := differences(self.manifest.description, describe(specs)):
+        specs = specs if len(specs) == count else redistribute_shards(specs, count)
+        if found := find_incompatibilities(self.manifest.description, describe_model(specs)):
             raise IncompatibleModelError(self.location.url, found)
         return specs
 
@@ -92,7 +94,7 @@ class Checkpoint:
         # A replica that holds only some buckets serves rows and makes no predictions.
         make_model = self.spec.make_model if buckets in (None, NO_BUCKETS) else None
         specs = self.shard_specs()
-        replica = replica_of(specs, clock, make_model=make_model, shared=shared, buckets=buckets)
+        replica = build_replica(specs, clock, make_model=make_model, shared=shared, buckets=buckets)
         self.load_into(replica, buckets or ALL_BUCKETS)
         return replica
 
@@ -102,10 +104,14 @@ class Checkpoint:
         damaged: set[str] = set()
         while True:
             try:
-                replica.reshard(replica.verified(partial(_bases, location, source, specs, buckets)))
+                replica.reshard(
+                    replica.verify_snapshots(
+                        partial(_read_weights, location, source, specs, buckets)
+                    )
+                )
             except (CorruptFileError, FileMissingError) as error:
                 damaged.add(error.name)
-                other = CheckpointCatalog(location).chain_without(self.manifest, damaged)
+                other = CheckpointCatalog(location).manifest_without(self.manifest, damaged)
                 if other is None:
                     raise
                 self.notify(f"{error}; restoring from other files")
@@ -134,11 +140,11 @@ def open_checkpoint(
         raise NoStoreError("reading a model")
     location = open_location(url)
     if is_served and version is None:
-        held = _held(location, notify)
+        held = _read_held_models(location, notify)
         if held is not None and held.is_paused and held.checkpoint is not None:
             version = str(held.checkpoint.epoch)
             notify("publishing is paused, so its checkpoint is used; choose another with --epoch")
-    if version is None and is_held(location):
+    if version is None and is_publishing_paused(location):
         version = LAST_GOOD
         notify(
             "the job's guard found anomalous data and paused publishing, so the last good checkpoint "
@@ -147,7 +153,7 @@ def open_checkpoint(
     return Checkpoint.of(spec, location, find_manifest(location, version), notify)
 
 
-def _held(location: Location, notify: Callable[[str], None]) -> HeldModels | None:
+def _read_held_models(location: Location, notify: Callable[[str], None]) -> HeldModels | None:
     try:
         return read_serving_record(location).held
     except (CorruptFileError, ForeignFileError) as error:
@@ -155,22 +161,22 @@ def _held(location: Location, notify: Callable[[str], None]) -> HeldModels | Non
         return None
 
 
-def _bases(
+def _read_weights(
     location: Location, manifest: Manifest, specs: tuple[ShardSpec, ...], buckets: BucketRange
 ) -> list[Iterator[Block]]:
     """Return each shard's weights in pieces. Variables that the checkpoint lacks get their initial values."""
-    reset_filter = filter_for(manifest, specs)
-    resliced = resliced_dense(location, manifest, reset_filter)
+    reset_filter = build_reset_filter(manifest, specs)
+    resliced = reslice_dense(location, manifest, reset_filter)
 
-    def pieces(chain: ShardChain, spec: ShardSpec) -> Iterator[Block]:
+    def read_pieces(chain: ShardChain, spec: ShardSpec) -> Iterator[Block]:
         for piece in read_shard_pieces(location, manifest, chain, buckets):
             yield check_weights(
-                spec, taken_over(replace(piece, dense={}), spec, reset_filter, None)
+                spec, adapt_block(replace(piece, dense={}), spec, reset_filter, None)
             )
-        head = check_weights(spec, taken_over(piece, spec, reset_filter, resliced))
+        head = check_weights(spec, adapt_block(piece, spec, reset_filter, resliced))
         begun = DenseStore(
             [variable for variable in spec.dense if variable.key not in head.dense], spec.seed
         )
         yield replace(head, dense={**head.dense, **begun.export()})
 
-    return list(map(pieces, sorted(manifest.shards, key=lambda chain: chain.shard), specs))
+    return list(map(read_pieces, sorted(manifest.shards, key=lambda chain: chain.shard), specs))

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import host_of, is_host_port, is_loopback
-from trilith.base.rpc.tokens import first_of
+from trilith.base.rpc.tokens import pick_internal_token
 from trilith.ingest.errors import EventsStartError
-from trilith.job.opening.access import access
+from trilith.job.opening.access import service_access
 from trilith.job.opening.feedback import stream_rules
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
 
 
-def events_section(job: LoadedJob, errors: ErrorLocations) -> EventsServiceSection | None:
+def resolve_events_section(job: LoadedJob, errors: ErrorLocations) -> EventsServiceSection | None:
     """Return the resolved events section, or None if the job has none. Raises JobFileError."""
     section = job.settings.events
     if section is None:
@@ -44,9 +44,11 @@ def events_section(job: LoadedJob, errors: ErrorLocations) -> EventsServiceSecti
         errors.reject(at, "the job takes no feedback; add join, or remove feedback_only")
     if section.sync_every_s == 0:
         errors.reject(("events", "sync_every"), "the interval must be above 0, or omitted")
-    folder = job.document.path(str(section.folder))
+    folder = job.document.resolve_path(str(section.folder))
     rules = stream_rules(job, errors)
-    return replace(section, folder=folder, rules=rules, **access(job, errors, "events", section))
+    return replace(
+        section, folder=folder, rules=rules, **service_access(job, errors, "events", section)
+    )
 
 
 def events_address(section: EventsServiceSection, target: str) -> EventsAddress:
@@ -54,20 +56,22 @@ def events_address(section: EventsServiceSection, target: str) -> EventsAddress:
 
     Raises EventsStartError if a token or TLS file is unusable.
     """
-    from trilith.base.rpc.certificates import to_own_server
+    from trilith.base.rpc.certificates import internal_client_tls
     from trilith.ingest.events_service.connection import EventsAddress
 
-    with _starting():
-        return EventsAddress(target, first_of(section.tokens), to_own_server(section.tls))
+    with _translate_start_errors():
+        return EventsAddress(
+            target, pick_internal_token(section.tokens), internal_client_tls(section.tls)
+        )
 
 
-def open_events(section: EventsServiceSection, clock: Clock) -> EventsServer:
+def create_events_server(section: EventsServiceSection, clock: Clock) -> EventsServer:
     """Create the service without starting it. Raises EventsStartError if a token file is unusable."""
     from trilith.ingest.events_service.server import EventsServer
     from trilith.ingest.log.writer import LogSettings
 
     log = LogSettings(sync_every_s=section.sync_every_s, retention=section.keep)
-    with _starting():
+    with _translate_start_errors():
         return EventsServer(
             section.folder,
             section.listen,
@@ -80,7 +84,7 @@ def open_events(section: EventsServiceSection, clock: Clock) -> EventsServer:
 
 
 @contextmanager
-def _starting() -> Iterator[None]:
+def _translate_start_errors() -> Iterator[None]:
     try:
         yield
     except SpecError as error:

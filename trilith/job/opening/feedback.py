@@ -6,10 +6,20 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from trilith.ingest.events_service.stream_rules import JoinRules, SourceRules, StreamRules, Unjoined
+from trilith.ingest.events_service.stream_rules import (
+    JoinRules,
+    SourceRules,
+    StreamRules,
+    UnjoinedStream,
+)
 from trilith.job.opening.join import JOINER_STATE, streams_folder
-from trilith.job.opening.runtime import logged_impressions
-from trilith.job.recipe.examples import draws_negatives, event_time_of, unjoined_rule, update_rule
+from trilith.job.opening.runtime import impression_settings
+from trilith.job.recipe.examples import (
+    draws_negatives,
+    resolve_event_time,
+    unjoined_rule,
+    update_rule,
+)
 from trilith.job.recipe.recommender import feed_events, is_feed
 from trilith.job.schema.columns import named_columns
 from trilith.job.schema.live_sources import EmbeddedLogSource
@@ -34,7 +44,7 @@ def check_feedback_path(job: LoadedJob, errors: ErrorLocations) -> None:
     # Without an events service, the job has no key to declare other readers, and takes no feedback itself.
     if join is None or events is None or join.examples in others:
         return
-    if not reads_examples(job, join):
+    if not reads_joined_examples(job, join):
         path = os.path.relpath(streams_folder(job) / join.examples, job.document.folder)
         wanted = f"log, path: {path}" if join.kafka is None else f"kafka, topic: {join.examples}, …"
         errors.reject(
@@ -56,7 +66,7 @@ def check_feedback_path(job: LoadedJob, errors: ErrorLocations) -> None:
         )
 
 
-def missing_join(job: LoadedJob) -> str | None:
+def missing_join_reason(job: LoadedJob) -> str | None:
     """Return an error message if no joiner reads the job's logged impressions, or else None."""
     settings, impressions = job.settings, job.settings.serve.impressions
     others = () if settings.events is None else settings.events.other_streams
@@ -115,17 +125,17 @@ def stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
     if impressions is not None and join is None:
         # The job's own replicas write this stream.
         others |= {impressions.stream}
-        if (reason := missing_join(job)) is None:
+        if (reason := missing_join_reason(job)) is None:
             others |= {_ACTIONS}
         else:
-            unjoined = Unjoined(_ACTIONS, reason, JOINER_STATE)
+            unjoined = UnjoinedStream(_ACTIONS, reason, JOINER_STATE)
     updates = update_rule(job, _label_columns(job)) if join is None else unjoined_rule(job)
     return StreamRules(source_rules, join_rules, others, misplaced, unjoined, updates)
 
 
 def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> SourceRules:
     settings, explode = job.settings, job.settings.explode
-    features = {name for feature in settings.features for name in feature.feature().columns}
+    features = {name for feature in settings.features for name in feature.to_feature().columns}
     features |= {name for column in (settings.computed or {}).values() for name in column.of}
     columns = {*named_columns(job), *features}
     if explode is None:
@@ -136,14 +146,14 @@ def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> Source
         features = features - explode.lists.keys() | {*explode.lists.values()}
         columns = columns - explode.lists.keys() | features
         columns |= {name for name in (explode.positive_in, explode.positive_at) if name}
-    time = event_time_of(job, errors)
+    time = resolve_event_time(job, errors)
     spec = None if isinstance(time, OffsetClock) else time
     read = frozenset(columns if spec is None else {*columns, spec.column})
     return SourceRules(stream, required, frozenset(features), read, spec, feed_events(job))
 
 
 def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
-    events, impressions = job.settings.events, logged_impressions(job)
+    events, impressions = job.settings.events, impression_settings(job)
     actions = frozenset(label.action or name for name, label in join.labels.items())
     return JoinRules(
         join.impressions,
@@ -162,12 +172,12 @@ def _label_columns(job: LoadedJob) -> tuple[str, ...]:
     return tuple(dict.fromkeys(label.column for label in labels))
 
 
-def reads_examples(job: LoadedJob, join: JoinSection) -> bool:
+def reads_joined_examples(job: LoadedJob, join: JoinSection) -> bool:
     """Return whether the job's source is the stream of examples that its joiner writes."""
     if join.kafka is not None:
         return getattr(job.settings.source, "topic", None) == join.examples
-    source, examples = _source_folder(job), _real(streams_folder(job) / join.examples)
-    return source is not None and _real(source).is_relative_to(examples)
+    source, examples = _source_folder(job), _real_path(streams_folder(job) / join.examples)
+    return source is not None and _real_path(source).is_relative_to(examples)
 
 
 def _source_folder(job: LoadedJob) -> Path | None:
@@ -175,13 +185,15 @@ def _source_folder(job: LoadedJob) -> Path | None:
     source = job.settings.source
     if not isinstance(source, EmbeddedLogSource):
         return None
-    return Path(os.path.normpath(job.document.path(source.path)))
+    return Path(os.path.normpath(job.document.resolve_path(source.path)))
 
 
 def _is_events_folder(job: LoadedJob, folder: Path) -> bool:
     events = job.settings.events
-    return events is not None and _real(job.document.path(str(events.folder))) == _real(folder)
+    return events is not None and _real_path(
+        job.document.resolve_path(str(events.folder))
+    ) == _real_path(folder)
 
 
-def _real(path: Path) -> Path:
+def _real_path(path: Path) -> Path:
     return Path(os.path.realpath(path))

@@ -14,11 +14,11 @@ from trilith.ingest.sources.delimited_text import DelimitedFormat
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.last_line import LastLines
-from trilith.ingest.sources.missing_columns import missing_columns
+from trilith.ingest.sources.last_line import LastLinePolicy
+from trilith.ingest.sources.missing_columns import find_missing_columns
 from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
 from trilith.ingest.sources.synthetic import ClickStreamSpec, WideStreamSpec
-from trilith.job.opening.reader import reader_of
+from trilith.job.opening.reader import make_reader
 from trilith.job.schema.columns import named_columns, number_columns
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import (
@@ -52,38 +52,38 @@ def all_columns_reader(file: DataFile, kind: str | None = None) -> Reader:
 
     kind: The file format, or None to infer it from the extension.
     """
-    match kind or _format_of(file):
+    match kind or _detect_format(file):
         case "csv":
             return DelimitedReader(
-                DelimitedFormat(newlines_in_values=True), last_lines=LastLines(are_final=True)
+                DelimitedFormat(newlines_in_values=True), last_lines=LastLinePolicy(are_final=True)
             )
         case "tsv":
             return DelimitedReader(
                 DelimitedFormat(delimiter="\t", newlines_in_values=True),
-                last_lines=LastLines(are_final=True),
+                last_lines=LastLinePolicy(are_final=True),
             )
         case "jsonl":
-            return JsonLinesReader(last_lines=LastLines(are_final=True))
+            return JsonLinesReader(last_lines=LastLinePolicy(are_final=True))
         case "parquet":
             return columnar.ParquetReader()
         case "arrow":
             return columnar.ArrowReader()
-    raise _unknown_format(file)
+    raise _unknown_format_error(file)
 
 
-def _format_of(file: DataFile) -> str | None:
+def _detect_format(file: DataFile) -> str | None:
     suffixes = [suffix for suffix in file.suffixes if suffix in _BY_SUFFIX]
     return _BY_SUFFIX[suffixes[-1]] if suffixes else None
 
 
-def _unknown_format(file: DataFile) -> SourceSpecError:
+def _unknown_format_error(file: DataFile) -> SourceSpecError:
     return SourceSpecError(
         f"cannot infer the format of {file}; use one of the extensions "
         f"{', '.join(f'.{name}' for name in FORMATS)}, or give --format if the command has it"
     )
 
 
-class FileOfJob:
+class JobDataFile:
     """One file of records, in the format of the job's source or in the format of its extension."""
 
     def __init__(self, job: LoadedJob, path: str, kind: str | None = None) -> None:
@@ -97,7 +97,7 @@ class FileOfJob:
         self.file: DataFile = files[0]
         self._path = path
         self._job = job
-        section: Any = self._section_of(job, kind)
+        section: Any = self._source_section(job, kind)
         if (
             isinstance(section, CsvSource | TsvSource)
             and len(section.delimiter) == 1
@@ -116,7 +116,7 @@ class FileOfJob:
             source = opened(self._path, order_by=None)
             assert isinstance(source, FileSource)  # noqa: S101  # they are files
             return source.reader
-        reader = reader_of(
+        reader = make_reader(
             section,
             list(columns),
             numbers=number_columns(self._job),
@@ -128,23 +128,23 @@ class FileOfJob:
     def columns(self) -> Sequence[str]:
         return self.reader(()).columns(self.file)
 
-    def has(self, column: str) -> bool:
+    def has_column(self, column: str) -> bool:
         """Return whether the file has a column, which in JSON Lines may appear only in later records."""
-        return not missing_columns([self.file], self.reader([column]), [column])[0]
+        return not find_missing_columns([self.file], self.reader([column]), [column])[0]
 
     def check(self, wanted: Sequence[str]) -> None:
         """Raise SourceSpecError if the file lacks a column, which would otherwise be read as missing values."""
-        missing, known = missing_columns([self.file], self.reader(wanted), wanted)
+        missing, known = find_missing_columns([self.file], self.reader(wanted), wanted)
         if missing:
             raise SourceSpecError(
                 f"{self.file} has no column {missing[0]}{did_you_mean(missing[0], known)}; there are "
                 f"{', '.join(known)}"
             )
 
-    def _section_of(self, job: LoadedJob, kind: str | None) -> Any:
+    def _source_section(self, job: LoadedJob, kind: str | None) -> Any:
         """Return the job's source section, or a default section if the file has another format."""
         own = job.settings.source
-        reported = kind or _format_of(self.file)
+        reported = kind or _detect_format(self.file)
         # Any delimited file may be named .csv, and only the job knows its delimiter, header and encoding.
         is_own = reported == own.format or (
             kind is None and reported in _TEXT and own.format in _TEXT
@@ -152,7 +152,7 @@ class FileOfJob:
         if is_own or (reported is None and not isinstance(own, ClickStreamSpec | WideStreamSpec)):
             return own
         if reported is None:
-            raise _unknown_format(self.file)
+            raise _unknown_format_error(self.file)
         section: Any = TypeAdapter(SourceSection).validate_python(
             {"format": reported, "path": self._path}
         )

@@ -8,18 +8,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import IncompatibleModelError, NoCheckpointError, NoStoreError, SpecError
-from trilith.base.redaction import printable_url
+from trilith.base.redaction import redact_url
 from trilith.job.errors import JobFileError
-from trilith.job.opening.base import base_source
+from trilith.job.opening.base import read_base_model_source
 from trilith.job.opening.checkpoint import Checkpoint
-from trilith.job.opening.runtime import store_section
-from trilith.job.schema.compatibility import require, setting_warnings
+from trilith.job.opening.runtime import resolve_store_section
+from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.job_file import parse_job
-from trilith.model.columns.computed import other_source
+from trilith.model.columns.computed import conflicting_source_path
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.compatibility import differences
-from trilith.ps.store.description import describe
+from trilith.ps.store.compatibility import find_incompatibilities
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
 from trilith.serving.server.served_models import FollowedModel
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def followed_model(
+def describe_followed_model(
     source: ModelSource, build_spec: Callable[..., ModelSpec], host: LoadedJob | None = None
 ) -> FollowedModel:
     """Describe another job's newest checkpoint, so that the job `host` can serve it as a challenger.
@@ -45,16 +45,18 @@ def followed_model(
     Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError or StoreError.
     """
     job = parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
-    require(job.document, "challenger", SpecError)
-    _check_loads(job, () if host is None else (*_loads(host), *host.settings.serve.modules))
-    base = _base_of(job)
+    require_compatible(job.document, "challenger", SpecError)
+    _check_imports_allowed(
+        job, () if host is None else (*_imported_code(host), *host.settings.serve.modules)
+    )
+    base = _base_model_source(job)
     job = replace(job, served_from=None if host is None else host.document.folder)
     spec, store = (
         build_spec(job, base),
-        store_section(job, ErrorLocations(job.document), source.store),
+        resolve_store_section(job, ErrorLocations(job.document), source.store),
     )
-    for name in job.settings.model.loads:
-        if other := other_source(name, job.document.folder):
+    for name in job.settings.model.dependencies:
+        if other := conflicting_source_path(name, job.document.folder):
             raise SpecError(
                 f"module {name} of {job.name} differs from {other}, which the servers have already "
                 "loaded; give the changed module another name"
@@ -65,13 +67,13 @@ def followed_model(
     manifest = CheckpointCatalog(location).newest_intact()
     if manifest is None or not manifest.holds_model:
         raise NoCheckpointError(
-            f"store {printable_url(url)} of job {job.name} holds no model yet; start the job with "
+            f"store {redact_url(url)} of job {job.name} holds no model yet; start the job with "
             f"trilith train {source.file}, and add its model after the first checkpoint"
         )
     spec = Checkpoint.of(spec, location, manifest, logger.warning).spec
     specs = spec.shard_specs(len(manifest.shards))
-    if found := differences(manifest.description, describe(specs)):
-        raise IncompatibleModelError(printable_url(url), found)
+    if found := find_incompatibilities(manifest.description, describe_model(specs)):
+        raise IncompatibleModelError(redact_url(url), found)
     if host is not None:
         predicts, recommend = host.settings.model.predicts, host.settings.serve.recommend
         uses = {"host with Predict": predicts, "host with Recommend": recommend or not predicts}
@@ -88,13 +90,15 @@ def followed_model(
     )
 
 
-def _loads(job: LoadedJob) -> tuple[str, ...]:
-    of_features = (name for feature in job.settings.features for name in feature.feature().loads)
-    return (*job.settings.model.loads, *of_features)
+def _imported_code(job: LoadedJob) -> tuple[str, ...]:
+    of_features = (
+        name for feature in job.settings.features for name in feature.to_feature().dependencies
+    )
+    return (*job.settings.model.dependencies, *of_features)
 
 
-def _check_loads(job: LoadedJob, allowed: Collection[str]) -> None:
-    for name in _loads(job):
+def _check_imports_allowed(job: LoadedJob, allowed: Collection[str]) -> None:
+    for name in _imported_code(job):
         if name not in allowed:
             raise SpecError(
                 f"{job.name} runs {name}, but running servers cannot load new code; name it in "
@@ -102,16 +106,16 @@ def _check_loads(job: LoadedJob, allowed: Collection[str]) -> None:
             )
 
 
-def _base_of(job: LoadedJob) -> ModelSource | None:
+def _base_model_source(job: LoadedJob) -> ModelSource | None:
     """Return the job file of the base model, if any. Errors never reveal the contents of local files."""
     try:
-        source = base_source(job, ErrorLocations(job.document))
+        source = read_base_model_source(job, ErrorLocations(job.document))
         if source is not None:
             base = parse_job(
                 source.text, file=source.file, folder=Path(source.folder), environment={}
             )
-            require(base.document, "challenger", SpecError)
-            if names := _loads(base):
+            require_compatible(base.document, "challenger", SpecError)
+            if names := _imported_code(base):
                 raise SpecError(
                     f"the base model of {job.name} runs {names[0]}, but running servers cannot load new "
                     f"code; serve {job.name} as a separate job"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from trilith.job.recipe.examples import event_time_of
+from trilith.job.recipe.examples import resolve_event_time
 from trilith.model.assembly.event_time import OffsetClock
 
 if TYPE_CHECKING:
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 _LEAST_WINDOW_S = 1.0
 
 
-def guard_of(job: LoadedJob, errors: ErrorLocations) -> GuardSection | None:
+def resolve_guard(job: LoadedJob, errors: ErrorLocations) -> GuardSection | None:
     """Return the data guard's settings, or None if it is off or events have no time. Raises JobFileError."""
     section = job.settings.guard
-    if section is None or isinstance(event_time_of(job, errors), OffsetClock):
+    if section is None or isinstance(resolve_event_time(job, errors), OffsetClock):
         return None
     if section.window_s < _LEAST_WINDOW_S:
         errors.reject(("guard", "window"), "the guard's window must be 1s or more, such as 5m")

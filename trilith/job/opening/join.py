@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import JoinSpecError, JoinStoreError, SinkError
 from trilith.ingest.joiner.spec import REQUEST, TIME, JoinSpec, LabelSpec
-from trilith.job.opening.runtime import logged_impressions
-from trilith.job.recipe.examples import event_time_of, unjoined_rule
+from trilith.job.opening.runtime import impression_settings
+from trilith.job.recipe.examples import resolve_event_time, unjoined_rule
 from trilith.job.recipe.recommender import feed_events, is_feed
-from trilith.job.recipe.state import tallied_columns
+from trilith.job.recipe.state import counter_record_columns
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.join import MOST_PARTITIONS
 from trilith.job.schema.live_sources import EmbeddedLogSource
@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 JOINER_STATE = ".joined"
 
 
-def join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
+def resolve_join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
     """Return the job's join specification, or None if it has no join. Raises JobFileError."""
     section = job.settings.join
     if section is None:
@@ -58,7 +58,7 @@ def join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
                 LabelSpec(
                     name,
                     name if label.action is None else label.action,
-                    _microseconds(label.window),
+                    _to_microseconds(label.window),
                     "occurred" if label.value == "ignored" else label.value,
                     label.delay,
                     ignores_value=label.value == "ignored",
@@ -66,13 +66,13 @@ def join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
                 for name, label in section.labels.items()
             ),
             section.policy,
-            None if section.first_window is None else _microseconds(section.first_window),
-            _microseconds(section.remember),
-            tallied_columns(job),
+            None if section.first_window is None else _to_microseconds(section.first_window),
+            _to_microseconds(section.remember),
+            counter_record_columns(job),
         )
 
 
-def _microseconds(seconds: float) -> int:
+def _to_microseconds(seconds: float) -> int:
     return int(seconds * 1_000_000)
 
 
@@ -80,20 +80,20 @@ def streams_folder(job: LoadedJob) -> Path:
     """Return the folder of the streams that the job joins or receives events for."""
     events, join = job.settings.events, job.settings.join
     path = (None if join is None else join.path) or ("events" if events is None else events.folder)
-    return job.document.path(str(path))
+    return job.document.resolve_path(str(path))
 
 
-def awaits_first_events(job: LoadedJob) -> bool:
+def is_awaiting_first_events(job: LoadedJob) -> bool:
     """Return whether the job's input stream is missing only because the job has not received any events yet."""
     source = job.settings.source
     if not isinstance(source, EmbeddedLogSource) or not (job.settings.events or job.settings.join):
         return False
-    path = job.document.path(source.path)
+    path = job.document.resolve_path(source.path)
     return path.is_relative_to(streams_folder(job)) and not path.exists()
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
+class _JoinerPartSettings:
     """The settings of one of `parts` parallel joiners, which write `partitions` partitions in total."""
 
     number: int
@@ -102,7 +102,7 @@ class _Part:
     partitions: int
     saved: JoinState | None
 
-    def written(self, available: int | None = None) -> range:
+    def output_partitions(self, available: int | None = None) -> range:
         """Return the output partitions that this joiner writes, including all that it wrote in earlier runs.
 
         available: The number of partitions in the Kafka topic, or None for no limit.
@@ -114,7 +114,7 @@ class _Part:
         )
 
 
-class _Streams(NamedTuple):
+class _JoinerStreams(NamedTuple):
     """The open input and output streams of a joiner, and the name of the Kafka partitioner, if one is used."""
 
     impressions: Source
@@ -138,28 +138,28 @@ def open_join(
     follow: Wait for new records. Otherwise all windows close at the end of the streams.
     workers: The number of training workers, or None for the job file's number.
     """
-    from trilith.ingest.joiner.process import JoinPlan, consumer_of
-    from trilith.ingest.joiner.store import saved_state
+    from trilith.ingest.joiner.process import JoinPlan, joiner_consumer_name
+    from trilith.ingest.joiner.store import read_saved_state
 
     settings = job.settings
     errors, section = ErrorLocations(job.document), settings.join
     if not 0 <= part < parts:
         raise JoinSpecError(f"joiner part {part + 1} of {parts} does not exist; count from 1")
-    spec = join_spec(job, errors)
+    spec = resolve_join_spec(job, errors)
     if section is None or spec is None:
         errors.reject(("join",), "the job file has no join section; add join: {labels: {click: …}}")
-    folder, consumer = streams_folder(job), consumer_of(part, parts)
+    folder, consumer = streams_folder(job), joiner_consumer_name(part, parts)
     state = folder / JOINER_STATE / section.examples
     others = [path.name for path in state.glob("*")]
-    if any(name not in {consumer_of(n, parts) for n in range(parts)} for name in others):
+    if any(name not in {joiner_consumer_name(n, parts) for n in range(parts)} for name in others):
         raise JoinStoreError(
             f"the joiner state in {state} was written with a different number of parts "
             f"({', '.join(sorted(others))}); run the same number of joiners, or join into a new stream"
         )
     workers = workers or max(settings.train.workers, settings.cluster.workers)
     partitions = section.partitions or min(workers, MOST_PARTITIONS)
-    own = _Part(part, parts, follow, partitions, saved_state(state / consumer))
-    opened = _log_streams if section.kafka is None else _topics
+    own = _JoinerPartSettings(part, parts, follow, partitions, read_saved_state(state / consumer))
+    opened = _open_log_streams if section.kafka is None else _open_kafka_streams
     with opened(job, section, errors, own) as streams:
         yield JoinPlan(
             spec,
@@ -169,46 +169,46 @@ def open_join(
             state / consumer,
             memory_bytes=section.memory,
             commit_every_s=section.commit_every,
-            lateness_us=_microseconds(section.lateness),
+            lateness_us=_to_microseconds(section.lateness),
             idle_s=section.idle,
-            max_ahead_us=_microseconds(section.max_ahead),
+            max_ahead_us=_to_microseconds(section.max_ahead),
             part=part,
             parts=parts,
             more_sinks=streams.sinks[1:],
-            partitioned_by=_partitioned_by(job),
+            partitioned_by=_partition_column(job),
             partitioner=streams.partitioner,
             updates=unjoined_rule(job),
-            event_time=_logged_time(job, errors),
+            event_time=_logged_event_time(job, errors),
             is_feed=is_feed(job),
         )
 
 
-def _partitioned_by(job: LoadedJob) -> str:
+def _partition_column(job: LoadedJob) -> str:
     """Return the column that keeps a slate's examples together, and in a feed all those of a user."""
     if (label := feed_events(job)) is not None:
         return label.user
     return job.settings.slate_column or REQUEST
 
 
-def _logged_time(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | None:
+def _logged_event_time(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | None:
     """Return the job's event time if its servers log it as a timestamp in a column of its own."""
-    section = logged_impressions(job)
+    section = impression_settings(job)
     if section is None or section.time_column in (None, TIME):
         return None
-    time = event_time_of(job, errors)
+    time = resolve_event_time(job, errors)
     return time if isinstance(time, EventTimeSpec) else None
 
 
 @contextmanager
-def _log_streams(
-    job: LoadedJob, section: JoinSection, errors: ErrorLocations, part: _Part
-) -> Iterator[_Streams]:
-    from trilith.ingest.joiner.process import consumer_of
+def _open_log_streams(
+    job: LoadedJob, section: JoinSection, errors: ErrorLocations, part: _JoinerPartSettings
+) -> Iterator[_JoinerStreams]:
+    from trilith.ingest.joiner.process import joiner_consumer_name
     from trilith.ingest.log.streams import LogStreams
     from trilith.ingest.sources.log_source import LogSource
 
     del errors
-    folder, name = streams_folder(job), consumer_of(part.number, part.parts)
+    folder, name = streams_folder(job), joiner_consumer_name(part.number, part.parts)
     source = partial(
         LogSource, follow=part.follow, skip_lost=section.on_lost == "skip", is_timed=True
     )
@@ -217,55 +217,58 @@ def _log_streams(
         LogStreams(folder / section.examples, SystemClock()) as numbered,
     ):
         # A single joiner's first partition is the stream's own log, so adding workers moves no data.
-        yield _Streams(
+        yield _JoinerStreams(
             source(folder / section.impressions),
             source(folder / section.actions),
             [
                 streams.sink(section.examples, name)
                 if number == 0 and part.parts == 1
                 else numbered.sink(str(number), name)
-                for number in part.written()
+                for number in part.output_partitions()
             ],
         )
 
 
 @contextmanager
-def _topics(
-    job: LoadedJob, section: JoinSection, errors: ErrorLocations, part: _Part
-) -> Iterator[_Streams]:
-    from trilith.ingest.joiner.process import consumer_of
+def _open_kafka_streams(
+    job: LoadedJob, section: JoinSection, errors: ErrorLocations, part: _JoinerPartSettings
+) -> Iterator[_JoinerStreams]:
+    from trilith.ingest.joiner.process import joiner_consumer_name
     from trilith.ingest.kafka.connection import KafkaTopic
-    from trilith.ingest.kafka.shared_topic import Share, SharedTopic
+    from trilith.ingest.kafka.shared_topic import JoinerShare, SharedTopic
     from trilith.ingest.kafka.sink import KafkaSink
-    from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
-    from trilith.job.opening.kafka import client_settings, registry_of
+    from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
+    from trilith.job.opening.kafka import kafka_client_settings, resolve_registry
 
     kafka = section.kafka
     assert kafka is not None  # noqa: S101  # the caller has checked
-    settings = client_settings(kafka, job.document.folder, errors, "join", "kafka")
-    view = KafkaView(
+    settings = kafka_client_settings(kafka, job.document.folder, errors, "join", "kafka")
+    view = KafkaSettings(
         kafka.payload,
         follow=part.follow,
         skip_lost=section.on_lost == "skip",
         vouch=part.follow,
-        registry=registry_of(kafka, job.document.folder, errors, "join", "kafka"),
+        registry=resolve_registry(kafka, job.document.folder, errors, "join", "kafka"),
         counted_us=TIME,
     )
     # Joiners that were started by an earlier release keep their requests, which are in all partitions.
     is_shared = part.parts > 1 and (part.saved is None or part.saved.partitioner is not None)
-    share = Share(
+    share = JoinerShare(
         part.number, part.parts, REQUEST, kafka.partitioner, f"trilith-{section.examples}-joiners"
     )
 
-    def source(name: str) -> Source:
+    def open_topic_source(name: str) -> Source:
         topic = KafkaTopic(kafka.servers, name, settings)
         return SharedTopic(topic, view, share) if is_shared else KafkaTopicSource(topic, view)
 
-    impressions, actions = source(section.impressions), source(section.actions)
+    impressions, actions = (
+        open_topic_source(section.impressions),
+        open_topic_source(section.actions),
+    )
     sink = partial(
         KafkaSink,
         KafkaTopic(kafka.servers, section.examples, settings),
-        consumer_of(part.number, part.parts),
+        joiner_consumer_name(part.number, part.parts),
     )
     first = sink(part.number)
     if first.topic_partitions < part.partitions:
@@ -278,5 +281,7 @@ def _topics(
         logger.warning("%s", shortage)
     # Each sink waits for the broker to end the last transaction of its partition.
     with ThreadPoolExecutor() as threads:
-        more = list(threads.map(sink, part.written(first.topic_partitions)[1:]))
-    yield _Streams(impressions, actions, [first, *more], kafka.partitioner if is_shared else None)
+        more = list(threads.map(sink, part.output_partitions(first.topic_partitions)[1:]))
+    yield _JoinerStreams(
+        impressions, actions, [first, *more], kafka.partitioner if is_shared else None
+    )

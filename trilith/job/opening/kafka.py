@@ -6,12 +6,12 @@ import re
 import ssl
 from typing import TYPE_CHECKING
 
-from trilith.base.local_path import local_path
+from trilith.base.local_path import resolve_local_path
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.producer import TopicProducer
 from trilith.ingest.kafka.registry import Registry
-from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -45,15 +45,15 @@ def open_kafka(
     """
     return KafkaTopicSource(
         KafkaTopic(
-            section.servers, section.topic, client_settings(section, folder, errors, "source")
+            section.servers, section.topic, kafka_client_settings(section, folder, errors, "source")
         ),
-        KafkaView(
+        KafkaSettings(
             payload=section.payload,
             columns=tuple(columns),
             follow=follow if section.follow is None else section.follow,
             begin=section.begin,
             skip_lost=section.on_lost == "skip",
-            registry=registry_of(section, folder, errors, "source"),
+            registry=resolve_registry(section, folder, errors, "source"),
         ),
     )
 
@@ -65,7 +65,7 @@ def open_producer(
 
     The function raises SinkError if the broker rejects the records.
     """
-    settings = client_settings(section, folder, errors, "join", "kafka")
+    settings = kafka_client_settings(section, folder, errors, "join", "kafka")
     # Trilith registers no schemas, and its Avro and Protobuf readers also accept JSON.
     payload: PayloadFormat = "json"
     if section.payload == "msgpack" or section.payload == "arrow":
@@ -75,7 +75,7 @@ def open_producer(
     ).append
 
 
-def registry_of(
+def resolve_registry(
     section: KafkaSection | JoinKafkaSection, folder: Path, errors: ErrorLocations, *place: str
 ) -> Registry | None:
     """Return the schema registry of the section at key path `place`, or None. Raises JobFileError."""
@@ -141,7 +141,7 @@ def check_registry(
         )
 
 
-def client_settings(
+def kafka_client_settings(
     section: KafkaSection | JoinKafkaSection, folder: Path, errors: ErrorLocations, *place: str
 ) -> dict[str, str]:
     """Return the librdkafka settings of the job file section at key path `place`. Raises JobFileError."""
@@ -172,7 +172,7 @@ def _tls_files(
     for name, file in files.items():
         if file is None:
             continue
-        path = local_path(file, folder)
+        path = resolve_local_path(file, folder)
         found[name] = str(path)
         if not path.is_file():
             errors.reject((*place, "tls"), f"there is no file {path}")

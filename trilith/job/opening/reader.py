@@ -9,9 +9,9 @@ from trilith.ingest.sources import click_logs
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_text import DelimitedFormat
 from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.last_line import LastLines
+from trilith.ingest.sources.last_line import LastLinePolicy
 from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
-from trilith.ingest.sources.text_members import with_members
+from trilith.ingest.sources.text_members import with_json_members
 from trilith.job.schema.columns import number_columns
 from trilith.job.schema.sources import (
     ArrowSource,
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     )
 
 
-def reader_of_job(job: LoadedJob, columns: list[str], ids: IdColumns | None = None) -> Reader:
+def make_job_reader(job: LoadedJob, columns: list[str], ids: IdColumns | None = None) -> Reader:
     """Return a reader for the given columns of a job's source files."""
     section: Any = job.settings.source
     # With a store, a later run may resume the file, so an unterminated last line is not final.
@@ -49,10 +49,10 @@ def reader_of_job(job: LoadedJob, columns: list[str], ids: IdColumns | None = No
     # Sorting would hold each line beside its IDs, and a dotted name may need the strings of another column.
     if getattr(section, "order_by", None) or any("." in name for name in columns):
         ids = None
-    return reader_of(section, columns, numbers=number_columns(job), are_final=are_final, ids=ids)
+    return make_reader(section, columns, numbers=number_columns(job), are_final=are_final, ids=ids)
 
 
-def reader_of(
+def make_reader(
     section: FilesSection,
     columns: list[str],
     *,
@@ -68,13 +68,13 @@ def reader_of(
     are_final: Whether to read a last line that has no newline.
     ids: The columns that need not be strings.
     """
-    last_lines = LastLines(are_final=are_final)
+    last_lines = LastLinePolicy(are_final=are_final)
     match section:
         case CsvSource() | TsvSource():
             marks = NumberSeparators(section.decimal, section.thousands)
             make = partial(DelimitedReader, _delimited_format(section), known=known, ids=ids)
             make = partial(make, numbers=NumberNormalizer(numbers, marks), last_lines=last_lines)
-            return with_members(lambda select: make(select=select), columns)
+            return with_json_members(lambda select: make(select=select), columns)
         case JsonlSource():
             return JsonLinesReader(
                 select=columns,

@@ -8,16 +8,21 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.redaction import ALMOST_A_URL, is_almost_a_url, printable_url
-from trilith.base.section import as_written
+from trilith.base.redaction import ALMOST_A_URL, is_malformed_credential_url, redact_url
+from trilith.base.section import section_to_dict
 from trilith.base.units import format_duration
-from trilith.job.opening.access import LAST_PORT, access, host_and_port
+from trilith.job.opening.access import LAST_PORT, host_and_port, service_access
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.examples import event_time_of, heads_of, label_of, unique_events
+from trilith.job.recipe.examples import (
+    model_heads,
+    resolve_deduplication,
+    resolve_event_time,
+    resolve_label,
+)
 from trilith.job.recipe.recommender import is_feed
 from trilith.job.recipe.slates import has_ranking_metrics
-from trilith.job.schema.columns import logged_position
-from trilith.job.schema.compatibility import require
+from trilith.job.schema.columns import position_column
+from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.assembly.event_time import OffsetClock
@@ -53,11 +58,11 @@ class ProcessCounts:
     replicas: int | None = None
 
 
-def train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSection:
+def resolve_train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSection:
     """Resolve the train section. Raises JobFileError."""
-    timed = not isinstance(event_time_of(job, errors), OffsetClock)
+    timed = not isinstance(resolve_event_time(job, errors), OffsetClock)
     train, loss = job.settings.train, Defaults(job).loss
-    heads = tuple((head.name, head.loss.of_numbers) for head in heads_of(job))
+    heads = tuple((head.name, head.loss.of_numbers) for head in model_heads(job))
     heads = heads or (("", loss.of_numbers),)
     is_recommender = isinstance(job.settings.model, RecommenderModel)
     with errors.located_at("train", "metrics"):
@@ -100,11 +105,11 @@ def train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSection:
         quarantine=train.quarantine and job.document.folder / train.quarantine,
         lateness_s=getattr(source, "lateness", None) if timed else None,
         replay=None if share is None else ReplaySpec(share),
-        unique=unique_events(job, errors),
+        unique=resolve_deduplication(job, errors),
     )
 
 
-def serve_section(
+def resolve_serve_section(
     job: LoadedJob, errors: ErrorLocations, replicas: int | None = None
 ) -> ServingConfig:
     """Resolve the job file's `serve` section into a serving configuration. Raises JobFileError.
@@ -127,7 +132,7 @@ def serve_section(
                 f"found port {first} for {replicas} replicas; ports end at {LAST_PORT}: "
                 "choose a lower one, or 0 for any free ones",
             )
-    reached = access(job, errors, "serve", serve)
+    reached = service_access(job, errors, "serve", serve)
     with errors.located_at("serve"):
         found = replace(
             serve,
@@ -141,14 +146,14 @@ def serve_section(
             # Threads that wait for embeddings leave the CPU free for other predictions.
             parallel_predictions=serve.threads if serve.parts > 1 else 1,
             tracing=job.settings.tracing,
-            impressions=logged_impressions(job),
+            impressions=impression_settings(job),
             **reached,
         )
     _check_impressions(job, errors)
     return found
 
 
-def logged_impressions(job: LoadedJob) -> ImpressionSettings | None:
+def impression_settings(job: LoadedJob) -> ImpressionSettings | None:
     """Resolve `serve.impressions`. A job with a history logs that history's time column too."""
     section, time = job.settings.serve.impressions, job.settings.event_time
     if section is None:
@@ -156,10 +161,10 @@ def logged_impressions(job: LoadedJob) -> ImpressionSettings | None:
     section = replace(
         section,
         item=section.item
-        or (label_of(job, ErrorLocations(job.document)).columns[0] if is_feed(job) else None),
+        or (resolve_label(job, ErrorLocations(job.document)).columns[0] if is_feed(job) else None),
         has_random_share=job.settings.serve.random_share is not None,
         infers_slates=job.settings.slates is None,
-        ignores_position=bool(logged_position(job)),
+        ignores_position=bool(position_column(job)),
     )
     join = job.settings.join
     if time is None or job.settings.stages is None or join is None or join.kafka:
@@ -169,7 +174,7 @@ def logged_impressions(job: LoadedJob) -> ImpressionSettings | None:
 
 def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
     """Raise JobFileError if impressions cannot be logged as configured."""
-    section = logged_impressions(job)
+    section = impression_settings(job)
     if section is None:
         return
     columns = {
@@ -192,7 +197,7 @@ def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
         )
 
 
-def impressions_topic(
+def impressions_producer_factory(
     job: LoadedJob, errors: ErrorLocations
 ) -> Callable[[], Callable[[pa.RecordBatch], None]] | None:
     """Return a factory for the Kafka producer of impressions, or None if they do not go to Kafka."""
@@ -204,7 +209,7 @@ def impressions_topic(
     return partial(open_producer, join.kafka, section.stream, job.document.folder, errors)
 
 
-def store_section(
+def resolve_store_section(
     job: LoadedJob, errors: ErrorLocations, url: str | None = None
 ) -> StoreSection | None:
     """Resolve the store section, or return None if the job has no store. Raises JobFileError.
@@ -219,8 +224,8 @@ def store_section(
         section = StoreSection(url) if section is None else replace(section, url=url)
     if section is None:
         return None
-    if is_almost_a_url(section.url):
-        errors.reject(("store", "url"), f"found {printable_url(section.url)}, which {ALMOST_A_URL}")
+    if is_malformed_credential_url(section.url):
+        errors.reject(("store", "url"), f"found {redact_url(section.url)}, which {ALMOST_A_URL}")
     interval_s = job.settings.serve.sync_interval_s
     every_s = section.interval_s(interval_s)
     if every_s < interval_s or every_s == 0:
@@ -229,7 +234,7 @@ def store_section(
             f"found {format_duration(every_s)}; a checkpoint saves a model version, and there is one "
             f"every {format_duration(interval_s)}: set it to that or more, or lower serve.sync_interval",
         )
-    for name, limit in as_written(section.keep).items():
+    for name, limit in section_to_dict(section.keep).items():
         if limit == 0:
             errors.reject(
                 ("store", "keep", name),
@@ -246,7 +251,7 @@ def store_section(
     return replace(section, url=_store_url(folder, section.url))
 
 
-def init_section(job: LoadedJob, url: str | None = None) -> InitFromSection | None:
+def resolve_init_section(job: LoadedJob, url: str | None = None) -> InitFromSection | None:
     """Return the checkpoint from which a new model is warm-started, or None.
 
     url: Overrides init_from. A path is relative to the working directory.
@@ -281,13 +286,13 @@ def check_warm_start(
         )
 
 
-def cluster_section(
+def resolve_cluster_section(
     job: LoadedJob, errors: ErrorLocations, spread: ProcessCounts | None = None
 ) -> ClusterSection:
     """Resolve the cluster section, taking omitted counts from the train section. Raises JobFileError."""
     section, train = job.settings.cluster, job.settings.train
     if spread is not None:
-        require(job.document, "--cluster")
+        require_compatible(job.document, "--cluster")
     wanted = spread or ProcessCounts()
     if section.start_timeout_s == 0:
         errors.reject(("cluster", "start_timeout"), "the timeout must be above 0, such as 60s")
@@ -295,9 +300,9 @@ def cluster_section(
     copies = section.replicas if wanted.replicas is None else wanted.replicas
     return replace(
         section,
-        shards=_first_given(wanted.shards, section.shards, train.shards),
-        standbys=_first_given(wanted.standbys, section.standbys, train.standbys),
-        workers=_first_given(wanted.workers, section.workers),
+        shards=_first_not_none(wanted.shards, section.shards, train.shards),
+        standbys=_first_not_none(wanted.standbys, section.standbys, train.standbys),
+        workers=_first_not_none(wanted.workers, section.workers),
         replicas=None if copies is None else copies * job.settings.serve.parts,
     )
 
@@ -313,7 +318,7 @@ def check_cluster(plan: Deployment, errors: ErrorLocations) -> None:
     if plan.store.url.startswith("memory:"):
         errors.reject(
             ("store", "url"),
-            f"found {printable_url(plan.store.url)}, which is in the memory of one process; on a cluster every "
+            f"found {redact_url(plan.store.url)}, which is in the memory of one process; on a cluster every "
             "machine must reach the store: name a shared folder, s3://... or the like",
         )
     if plan.closes_loop and plan.events is not None and plan.events.listen.endswith(":0"):
@@ -346,5 +351,5 @@ def _check_resources(section: ClusterSection, errors: ErrorLocations) -> None:
                 )
 
 
-def _first_given(*numbers: int | None) -> int:
+def _first_not_none(*numbers: int | None) -> int:
     return next(number for number in numbers if number is not None)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.ingest.joiner.spec import SCORE
-from trilith.job.opening.feedback import reads_examples
-from trilith.job.opening.runtime import logged_impressions
+from trilith.job.opening.feedback import reads_joined_examples
+from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import draws_negatives
-from trilith.job.schema.columns import logged_position, named_columns
+from trilith.job.schema.columns import named_columns, position_column
 from trilith.model.assembly.served_scores import ServedScores
 from trilith.worker.metrics.spec import LoopSpec
 
@@ -24,7 +24,7 @@ def served_scores(job: LoadedJob, metrics: MetricsSpec, *, follow: bool) -> Serv
     that served them. `follow` applies unless the job file sets source.follow.
     """
     settings = job.settings
-    if settings.join is None or not reads_examples(job, settings.join):
+    if settings.join is None or not reads_joined_examples(job, settings.join):
         return None
     own = getattr(settings.source, "follow", None)
     if not (follow if own is None else own) or not metrics.has_labels:
@@ -36,18 +36,18 @@ def served_scores(job: LoadedJob, metrics: MetricsSpec, *, follow: bool) -> Serv
 
     of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
     held = (
-        (name, value) for name, value in logged_position(job).items() if not isinstance(value, str)
+        (name, value) for name, value in position_column(job).items() if not isinstance(value, str)
     )
     return ServedScores(SCORE, MODEL, job.name, of_numbers, tuple(held))
 
 
-def loop_of(job: LoadedJob, recommended: str | None) -> LoopSpec | None:
+def resolve_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpec | None:
     """Return how to measure a closed loop's clicks, or None if the job does not read its joiner's examples.
 
     recommended: The name of the feature whose IDs servers recommend, if any.
     """
-    settings, join, logged = job.settings, job.settings.join, logged_impressions(job)
-    if join is None or not reads_examples(job, join) or draws_negatives(job):
+    settings, join, logged = job.settings, job.settings.join, impression_settings(job)
+    if join is None or not reads_joined_examples(job, join) or draws_negatives(job):
         return None
     trained = [
         label.column for label in (settings.label, *(settings.labels or ())) if label is not None

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.settings import JobSettings
 
 
-def why_in_threads(settings: JobSettings) -> str:
+def threaded_serving_reason(settings: JobSettings) -> str:
     """Return why `trilith serve` cannot give each replica one child process, or "" if it can.
 
     The child gets only built-in code and the shared embeddings. Other code may not survive a fork, and other
@@ -26,7 +26,7 @@ def why_in_threads(settings: JobSettings) -> str:
         "the job has a base model": settings.base is not None,
         "the job has computed columns": settings.computed,
         "the job loads a PyTorch module or a text encoder": serve.modules
-        or settings.model.loads
+        or settings.model.dependencies
         or any(hasattr(feature, "encoder") for feature in settings.features),
         "this system has no shared memory files": not has_memory_files(),
         "ulimit -f limits shared memory files": getrlimit(RLIMIT_FSIZE)[0] != RLIM_INFINITY,
@@ -36,5 +36,5 @@ def why_in_threads(settings: JobSettings) -> str:
 
 def with_serving_process(plan: Plan, settings: JobSettings) -> Plan:
     """Return the plan with a child process for each replica, or with the reason why there is none."""
-    why = why_in_threads(settings)
+    why = threaded_serving_reason(settings)
     return replace(plan, serve=replace(plan.serve, in_child=not why, why_in_threads=why))

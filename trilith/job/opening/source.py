@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, cast
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.joiner.spec import POSITION
-from trilith.ingest.kafka.payload import is_of_message
+from trilith.ingest.kafka.payload import is_metadata_column
 from trilith.ingest.sources.constant_columns import ConstantColumnsReader
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import would_find
+from trilith.ingest.sources.files import would_include
 from trilith.ingest.sources.followed_files import FollowedFiles
-from trilith.ingest.sources.missing_columns import missing_columns
+from trilith.ingest.sources.missing_columns import find_missing_columns
 from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
 from trilith.ingest.sources.ordered import OrderedReader
 from trilith.ingest.sources.stored_columns import column_names
@@ -27,12 +27,12 @@ from trilith.ingest.sources.synthetic import (
 )
 from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader
 from trilith.ingest.stream.events import ACTION_DELAY, COUNTER
-from trilith.job.opening.events import events_address, events_section
-from trilith.job.opening.reader import reader_of, reader_of_job
-from trilith.job.recipe.examples import event_time_of, label_of
+from trilith.job.opening.events import events_address, resolve_events_section
+from trilith.job.opening.reader import make_job_reader, make_reader
+from trilith.job.recipe.examples import resolve_event_time, resolve_label
 from trilith.job.recipe.recommender import has_selection_rules
-from trilith.job.schema.columns import logged_position, reject_absent
-from trilith.job.schema.compatibility import require
+from trilith.job.schema.columns import position_column, reject_missing_column
+from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.sources import MovieLensSource, MovieTweetingsSource, ParquetSource
@@ -97,20 +97,20 @@ def open_source(
                 topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
                 _check_columns(job, wanted, topic.known_columns(), errors)
                 return topic
-        _check_own_files(job, path, errors)
+        _check_no_output_overlap(job, path, errors)
         wanted = list(dict.fromkeys(wanted))
-        plain = reader_of_job(job, wanted, ids)
+        plain = make_job_reader(job, wanted, ids)
         if isinstance(section, ParquetSource):
-            table = _table(section, path, wanted)
+            table = _try_open_table(section, path, wanted)
             if table is not None:
-                return _open_table(job, section, table, wanted, errors, also)
+                return _open_table_source(job, section, table, wanted, errors, also)
         find = DataFileFinder(path)
         if also:
-            there = {*_there(plain, find(), also), *_of_impressions(job)}
-            plain = reader_of_job(job, [*wanted, *(name for name in also if name in there)], ids)
+            there = {*_existing_columns(plain, find(), also), *_optional_impression_columns(job)}
+            plain = make_job_reader(job, [*wanted, *(name for name in also if name in there)], ids)
         if section.follow:
-            require(job.document, "followed source")
-        keys = _needed(job, wanted, errors)
+            require_compatible(job.document, "followed source")
+        keys = _essential_columns(job, wanted, errors)
         # For a followed source, use the files known at the time of the call.
         reader: Reader = RelatedFilesReader(
             plain, wanted, keys, lambda: files if live is None else live.files
@@ -119,42 +119,48 @@ def open_source(
         live = FollowedFiles(reader, find) if section.follow else None
         files = live.files if live is not None else find()
         missing, known = (
-            missing_columns(files, plain, _required(job, wanted)) if files else ((), ())
+            find_missing_columns(files, plain, _required_columns(job, wanted))
+            if files
+            else ((), ())
         )
     if missing:
-        reject_absent(job, missing[0], known, errors)
+        reject_missing_column(job, missing[0], known, errors)
     if job.settings.train.metrics.group_by and job.settings.explode is None and files:
-        _check_groups(job, reader, files[0], errors)
+        _check_group_by(job, reader, files[0], errors)
     if live is not None:
         return live
-    return FileSource(files, _ordered(job, reader, errors), find)
+    return FileSource(files, _apply_order_by(job, reader, errors), find)
 
 
-def _required(job: LoadedJob, wanted: Sequence[str]) -> list[str]:
+def _required_columns(job: LoadedJob, wanted: Sequence[str]) -> list[str]:
     """Return the columns that files must have. The history of a closed loop may lack the position."""
-    optional = {} if job.settings.stages is None else logged_position(job)
+    optional = {} if job.settings.stages is None else position_column(job)
     return [name for name in wanted if name not in optional]
 
 
-def _ordered(job: LoadedJob, reader: Reader, errors: ErrorLocations) -> Reader:
+def _apply_order_by(job: LoadedJob, reader: Reader, errors: ErrorLocations) -> Reader:
     order_by = getattr(job.settings.source, "order_by", None)
     if order_by is None:
         return reader
-    time = event_time_of(job, errors)
+    time = resolve_event_time(job, errors)
     by_time = time if isinstance(time, EventTimeSpec) and time.column == order_by else None
     return OrderedReader(reader, order_by, by_time)
 
 
-def _table(section: ParquetSource, path: str, wanted: Sequence[str]) -> LakeTable | None:
+def _try_open_table(section: ParquetSource, path: str, wanted: Sequence[str]) -> LakeTable | None:
     """Open the source as a Delta or Iceberg table, or return None if it consists of plain files."""
-    from trilith.ingest.sources.tables.opening import open_catalog_table, open_table, table_around
+    from trilith.ingest.sources.tables.opening import (
+        enclosing_table,
+        open_catalog_table,
+        open_table,
+    )
 
     if section.catalog is not None:
         return open_catalog_table(section.path, section.catalog)
-    return open_table(path) or (None if section.follow else table_around(path, wanted))
+    return open_table(path) or (None if section.follow else enclosing_table(path, wanted))
 
 
-def _open_table(
+def _open_table_source(
     job: LoadedJob,
     section: ParquetSource,
     table: LakeTable,
@@ -166,23 +172,23 @@ def _open_table(
     from trilith.ingest.sources.tables.source import TableSource
 
     if section.follow:
-        require(job.document, "Delta or Iceberg table")
+        require_compatible(job.document, "Delta or Iceberg table")
     known = column_names(table.schema)
-    for name in table.lacking(_required(job, wanted)):
-        reject_absent(job, name, known, errors)
+    for name in table.missing_columns(_required_columns(job, wanted)):
+        reject_missing_column(job, name, known, errors)
     wanted = [*wanted, *(name for name in also if name in known)]
-    time = event_time_of(job, errors)
+    time = resolve_event_time(job, errors)
     return TableSource(
         table,
         wanted,
-        opener=cast("ColumnarReader", reader_of(section, wanted)).opener,
-        ordered=lambda reader: _ordered(job, reader, errors),
+        opener=cast("ColumnarReader", make_reader(section, wanted)).opener,
+        ordered=lambda reader: _apply_order_by(job, reader, errors),
         event_time=time if isinstance(time, EventTimeSpec) else None,
-        reopen=partial(_table, section, source_path(job) or "", wanted),
+        reopen=partial(_try_open_table, section, source_path(job) or "", wanted),
     )
 
 
-def _there(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> list[str]:
+def _existing_columns(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> list[str]:
     known: set[str] = set()
     for file in {id(file): file for file in (*files[:1], *files[-1:])}.values():
         with suppress(SourceError):
@@ -190,7 +196,7 @@ def _there(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> l
     return [name for name in names if name in known]
 
 
-def _of_impressions(job: LoadedJob) -> list[str]:
+def _optional_impression_columns(job: LoadedJob) -> list[str]:
     """Return the optional columns to read from every file. Without its label, an impression is a positive event."""
     label = job.settings.label
     if not has_selection_rules(job):
@@ -198,27 +204,29 @@ def _of_impressions(job: LoadedJob) -> list[str]:
     return [POSITION] if label is None else [POSITION, label.column]
 
 
-def _needed(job: LoadedJob, wanted: Sequence[str], errors: ErrorLocations) -> Sequence[str]:
-    time = event_time_of(job, errors)
+def _essential_columns(
+    job: LoadedJob, wanted: Sequence[str], errors: ErrorLocations
+) -> Sequence[str]:
+    time = resolve_event_time(job, errors)
     names = {
-        *label_of(job, errors).columns,
+        *resolve_label(job, errors).columns,
         *([time.column] if isinstance(time, EventTimeSpec) else []),
     }
     return [name for name in wanted if name in names] or wanted
 
 
-def _check_own_files(job: LoadedJob, source: str, errors: ErrorLocations) -> None:
+def _check_no_output_overlap(job: LoadedJob, source: str, errors: ErrorLocations) -> None:
     """Raise JobFileError if the source's path also matches the job's quarantine file or checkpoint store."""
     settings, folder = job.settings, job.document.folder
     quarantine, store = settings.train.quarantine, settings.store
-    if quarantine is not None and would_find(source, folder / quarantine):
+    if quarantine is not None and would_include(source, folder / quarantine):
         errors.reject(
             ("train", "quarantine"),
             "the quarantine file is among the files that source reads, so the next run would train on "
             "it; name a file elsewhere",
         )
     url = "" if store is None else url_or_path(store.url, folder)
-    if url and "://" not in url and would_find(source, Path(url, "blocks", "block")):
+    if url and "://" not in url and would_include(source, Path(url, "blocks", "block")):
         errors.reject(
             ("store", "url"),
             "the store is among the files that source reads, so checkpoints would be read as events; "
@@ -241,10 +249,10 @@ def _open_log(
         errors.reject(("source", "path"), "an event log must be a local folder, not a URL")
     follow = follow if section.follow is None else section.follow
     if follow:
-        require(job.document, "followed source")
+        require_compatible(job.document, "followed source")
     names = list(dict.fromkeys([*columns, *also, COUNTER, ACTION_DELAY]))
     skip_lost = section.on_lost == "skip"
-    folder, events = Path(os.path.normpath(path)), events_section(job, errors)
+    folder, events = Path(os.path.normpath(path)), resolve_events_section(job, errors)
     source: LogSource | ServedLogSource
     if (
         events_at is None
@@ -299,13 +307,13 @@ def _check_columns(
     missing = [
         name
         for name in columns
-        if known and name not in known and name not in sent and not is_of_message(name)
+        if known and name not in known and name not in sent and not is_metadata_column(name)
     ]
     if missing:
-        reject_absent(job, missing[0], known, errors)
+        reject_missing_column(job, missing[0], known, errors)
 
 
-def _check_groups(job: LoadedJob, reader: Reader, file: DataFile, errors: ErrorLocations) -> None:
+def _check_group_by(job: LoadedJob, reader: Reader, file: DataFile, errors: ErrorLocations) -> None:
     """Reject a metrics group_by column that holds lists in the file's first records."""
     try:
         head = reader.head(file)

@@ -10,11 +10,16 @@ from typing import TYPE_CHECKING, NoReturn
 from trilith.base.units import timestamp_us
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.drawn_negatives import with_negatives
-from trilith.ingest.sources.item_list import ItemList
+from trilith.ingest.sources.item_list import ItemListSource
 from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_event_time
 from trilith.job.opening.source import open_source
-from trilith.job.recipe.examples import drawn_items, event_time_of, feature_spec, update_rule
-from trilith.job.recipe.feature_slots import feature_slots
+from trilith.job.recipe.examples import (
+    build_feature_spec,
+    negative_settings,
+    resolve_event_time,
+    update_rule,
+)
+from trilith.job.recipe.feature_slots import assign_slots
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.model.assembly.event_time import OffsetClock
@@ -38,11 +43,11 @@ class _HistoryErrors(ErrorLocations):
 
     @contextmanager
     def located_at(self, *path: str | int) -> Iterator[None]:
-        with super().located_at(*_in_history(path)):
+        with super().located_at(*_history_key_path(path)):
             yield
 
     def reject(self, path: KeyPath, message: str) -> NoReturn:
-        super().reject(_in_history(path), message)
+        super().reject(_history_key_path(path), message)
 
 
 def open_staged(
@@ -62,15 +67,15 @@ def open_staged(
     if section is None:
         return source
     event_time = check_stages(job, errors)
-    since_us, until_us = (_instant(job, errors, name) for name in ("since", "until"))
-    past, of_past = _as_source(job, section), _HistoryErrors(job.document)
+    since_us, until_us = (_parse_stage_time_us(job, errors, name) for name in ("since", "until"))
+    past, of_past = _with_history_as_source(job, section), _HistoryErrors(job.document)
 
     def open_history(wanted: Sequence[str], also: Sequence[str] = ()) -> Source:
         if section.catalog and until_us is not None:
             item = _item_columns(past, of_past)
             others = [name for name in (*wanted, *also) if name not in (*item, event_time.column)]
             items = open_source(past, item, of_past, also=others, events_at=events_at)
-            return ItemList(items, wanted, event_time.column, until_us - 1)
+            return ItemListSource(items, wanted, event_time.column, until_us - 1)
         return open_with_negatives(
             past, wanted, of_past, also=also, follow=False, events_at=events_at
         )
@@ -94,10 +99,10 @@ def check_stages(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec:
     """Validate the `stages` section, and return the event time settings. Raises JobFileError."""
     section = job.settings.stages
     assert section is not None  # noqa: S101  # else there is nothing to check
-    event_time = event_time_of(job, errors)
+    event_time = resolve_event_time(job, errors)
     assert not isinstance(event_time, OffsetClock)  # noqa: S101  # the compatibility table rejects this
-    past = _as_source(job, section)
-    if event_time_of(past, errors) != event_time:
+    past = _with_history_as_source(job, section)
+    if resolve_event_time(past, errors) != event_time:
         errors.reject(
             _HISTORY,
             "the history has its event time in another column than source; add event_time: {column: "
@@ -113,7 +118,7 @@ def check_stages(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec:
             "the history is the stream that source reads, so late events would be in neither stage; "
             "leave stages out, since source already starts at the oldest retained record",
         )
-    since_us, until_us = (_instant(job, errors, name) for name in ("since", "until"))
+    since_us, until_us = (_parse_stage_time_us(job, errors, name) for name in ("since", "until"))
     if since_us is not None and until_us is not None and since_us >= until_us:
         errors.reject(("stages", "since"), "stages.since is not before until, so history is empty")
     return event_time
@@ -121,7 +126,7 @@ def check_stages(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec:
 
 def _item_columns(job: LoadedJob, errors: ErrorLocations) -> list[str]:
     """Validate the job's features, and return the columns of the item that it recommends, if any."""
-    spec = feature_spec(job, feature_slots(job.settings.features, None), errors)
+    spec = build_feature_spec(job, assign_slots(job.settings.features, None), errors)
     return [
         name
         for feature in spec.features
@@ -130,7 +135,7 @@ def _item_columns(job: LoadedJob, errors: ErrorLocations) -> list[str]:
     ]
 
 
-def _as_source(job: LoadedJob, section: StagesSection) -> LoadedJob:
+def _with_history_as_source(job: LoadedJob, section: StagesSection) -> LoadedJob:
     return replace(job, settings=job.settings.model_copy(update={"source": section.history}))
 
 
@@ -142,7 +147,7 @@ def _is_same_stream(section: StagesSection, job: LoadedJob) -> bool:
     return is_live and getattr(past, "path", None) == getattr(source, "path", "")
 
 
-def _instant(job: LoadedJob, errors: ErrorLocations, name: str) -> int | None:
+def _parse_stage_time_us(job: LoadedJob, errors: ErrorLocations, name: str) -> int | None:
     text = getattr(job.settings.stages, name)
     if text is None:
         return None
@@ -156,7 +161,7 @@ def _instant(job: LoadedJob, errors: ErrorLocations, name: str) -> int | None:
     return timestamp_us(found)
 
 
-def _in_history(path: tuple[str | int, ...]) -> tuple[str | int, ...]:
+def _history_key_path(path: tuple[str | int, ...]) -> tuple[str | int, ...]:
     return (*_HISTORY, *path[1:]) if path[:1] == ("source",) else path
 
 
@@ -176,4 +181,6 @@ def open_with_negatives(
     wanted = dict.fromkeys([*columns, *draw.columns])
     wanted.pop(LABEL, None)
     source = open_source(job, list(wanted), errors, follow=follow, events_at=events_at)
-    return with_negatives(source, draw, None if drawn_items(job) is None else update_rule(job, ()))
+    return with_negatives(
+        source, draw, None if negative_settings(job) is None else update_rule(job, ())
+    )

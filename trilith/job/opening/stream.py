@@ -10,27 +10,32 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.parts import resume
+from trilith.ingest.sources.parts import resume_source
 from trilith.ingest.sources.passes import (
     LABELS,
     SourcePass,
     name_in_pass,
-    name_in_source,
-    pass_of,
+    pass_number,
     positions_in_all_passes,
     skips_in_pass,
+    strip_pass_suffix,
 )
-from trilith.ingest.sources.staged import source_of
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, LiveSource, only_counted, recognise
+from trilith.ingest.sources.staged import source_for_partitions
+from trilith.ingest.stream.events import (
+    DEFAULT_CHUNK_ROWS,
+    LiveSource,
+    count_only_mask,
+    match_partitions,
+)
 from trilith.job.model_spec import source_columns
 from trilith.job.recipe.delay import waiting_folder
-from trilith.job.recipe.training_mode import batch_sizes
-from trilith.model.assembly.assemble import concatenated
+from trilith.job.recipe.training_mode import batch_size_schedule
+from trilith.model.assembly.assemble import concat_batches
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.pipeline import Pipeline
-from trilith.ps.stream import oldest
-from trilith.worker.stream.batching import Sizes, batches_at_once
-from trilith.worker.stream.preparation import prepare
+from trilith.ps.stream import min_positions
+from trilith.worker.stream.batching import OffsetSizes, batches_at_once
+from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader, StreamRequest
 from trilith.worker.stream.replay import with_replays
 from trilith.worker.stream.skip_ranges import drop_skipped
@@ -50,7 +55,7 @@ if TYPE_CHECKING:
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.counts import Counting
     from trilith.worker.stream.micro_batch import MicroBatch
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 _US = 1_000_000
 # The size in a batch of an offset that a Kafka message reserves but does not use (ADR 0103). With active_workers: all
@@ -60,34 +65,34 @@ _PADDING, _PADDING_IF_DIVIDED = 1 / 256, 1 / 4
 
 def open_stream(
     plan: Plan, clock: Clock, request: StreamRequest, *, unread: ReadFailures | None = None
-) -> Iterator[tuple[int, Iterator[Prepared]]]:
-    """Yield each remaining pass over the data as (pass number, training batches). See passes() for `unread`."""
+) -> Iterator[tuple[int, Iterator[PreparedBatch]]]:
+    """Yield each remaining pass over the data as (pass number, training batches). See iter_passes() for `unread`."""
     if unread is not None:
-        unread.begin()
-    _, stage = source_of(plan.source, request.partitions)
-    for number, stream in passes(plan, request, unread):
-        size_at = _batch_sizes(plan, request, number) if _splits_freely(plan, stage) else None
+        unread.clear()
+    _, stage = source_for_partitions(plan.source, request.partitions)
+    for number, stream in iter_passes(plan, request, unread):
+        size_at = _batch_sizes(plan, request, number) if _is_splittable(plan, stage) else None
         delay = None if number else plan.train.delay
         is_loop = plan.train.metrics.loop is not None and stage != "history"
-        prepared = prepare(
+        prepared = prepare_batches(
             stream, plan.examples, clock, size_at, plan.train.unique, delay, keeps_raw=is_loop
         )
         if plan.examples.features.computed:
-            from trilith.worker.stream.determinism import watched
+            from trilith.worker.stream.determinism import check_determinism
 
-            prepared = watched(prepared, plan.examples.features)
+            prepared = check_determinism(prepared, plan.examples.features)
         if _may_have_counts(plan):
-            counting = _counting(plan, clock, request.skips, request.partitions)
-            prepared = counting.applied_to(prepared)
+            counting = _make_counting(plan, clock, request.skips, request.partitions)
+            prepared = counting.apply_to(prepared)
         if plan.train.replay is not None:
-            earlier = partial(_examples, plan, clock, request.skips)
+            earlier = partial(_reread_examples, plan, clock, request.skips)
             prepared = with_replays(prepared, plan.train.replay, earlier)
         if number:
-            prepared = (batch.repeated_from(0) for batch in prepared)
-        yield number, _as_old(prepared) if stage == "history" else prepared
+            prepared = (batch.mark_repeated(0) for batch in prepared)
+        yield number, _backdate_ingestion_times(prepared) if stage == "history" else prepared
 
 
-def passes(
+def iter_passes(
     plan: Plan, request: StreamRequest, unread: ReadFailures | None = None
 ) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
     """Yield each pass over the source as (pass number, batches that are not yet trained on).
@@ -95,20 +100,20 @@ def passes(
     unread: Collects read failures.
     """
     partitions, states = request.partitions, request.states
-    source, stage = source_of(plan.source, partitions)
-    recognise(source, partitions)
+    source, stage = source_for_partitions(plan.source, partitions)
+    match_partitions(source, partitions)
     there = source.partitions()
     # The shards may have different positions in a deleted partition. Missing records are counted as lost.
     gone = [name for name in partitions if name not in there]
     partitions = [*(name for name in there if name in partitions), *gone]
-    at = oldest(states)
-    resume(plan.source, positions_in_all_passes(at, plan.train.passes), None)
+    at = min_positions(states)
+    resume_source(plan.source, positions_in_all_passes(at, plan.train.passes), None)
     if plan.train.delay is None:
-        _check_none_wait(plan, partitions, at)
+        _check_no_waiting_labels(plan, partitions, at)
     # Held-out records (ADR 0122) come last, so their reader waits for the other workers' extra passes.
     is_held_out = any(at.get(name_in_pass(name, 1), 0) > at.get(name, 0) for name in partitions)
     for number in range(1 if stage == "live" else plan.train.passes):
-        reader = _reader(
+        reader = _make_stream_reader(
             plan,
             source,
             number,
@@ -125,28 +130,28 @@ def passes(
             [name_in_pass(name, number) for name in partitions],
             states,
             place=place,
-            stop=_stop(plan, len(there), partitions, place),
+            stop=_record_limit(plan, len(there), partitions, place),
             only_uneven=request.only_uneven,
         )
         yield number, drop_skipped(stream, skips_in_pass(request.skips, number))
 
 
 def _records_in_pass(at: Positions, number: int) -> int:
-    return sum(offset for name, offset in at.items() if pass_of(name) == number)
+    return sum(offset for name, offset in at.items() if pass_number(name) == number)
 
 
 def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[int], int]:
     """Return a worker's batch size by position. The size grows with the records of all workers."""
-    size_at, windows = batch_sizes(plan.train, len(request.states)), request.windows
+    size_at, windows = batch_size_schedule(plan.train, len(request.states)), request.windows
     if windows is None and not _may_have_counts(plan):
         return size_at
-    first = _records_in_pass(oldest(request.states), number)
+    first = _records_in_pass(min_positions(request.states), number)
     if windows is None:  # counts split batches, so a restart first completes the interrupted one
         return lambda place: size_at(place) - (place == first) * (place % size_at(place))
     return lambda place: size_at(min(place, first) + int(max(place - first, 0) / windows.share))
 
 
-def _reader(
+def _make_stream_reader(
     plan: Plan,
     source: Source,
     number: int,
@@ -161,11 +166,11 @@ def _reader(
 ) -> StreamReader:
     train, explode, features = plan.train, plan.examples.explode, plan.examples.features
     batch_size = size_at(0)
-    sizes = None if explode is None else Sizes(explode.sizes)
+    sizes = None if explode is None else OffsetSizes(explode.sizes)
     if _is_padded(plan, stage):
         is_divided = windows is not None and train.active_workers == "all"
         padding = _PADDING_IF_DIVIDED if is_divided else _PADDING
-        sizes = (sizes or Sizes())._replace(of_skipped=padding)
+        sizes = (sizes or OffsetSizes())._replace(of_skipped=padding)
     make: Callable[..., StreamReader] = StreamReader
     # Later passes are not scored, and know every label.
     if train.delay is not None and not number:
@@ -180,7 +185,7 @@ def _reader(
         batch_size=batch_size,
         max_jump_us=None if train.max_jump_s is None else round(train.max_jump_s * _US),
         sizes=sizes,
-        at_once=batches_at_once(batch_size) if _splits_freely(plan, stage) else 1,
+        at_once=batches_at_once(batch_size) if _is_splittable(plan, stage) else 1,
         is_over=is_over,
         on_broken=None if unread is None else unread.record,
         slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,
@@ -190,11 +195,11 @@ def _reader(
     )
 
 
-def _check_none_wait(plan: Plan, partitions: Sequence[str], at: Positions) -> None:
+def _check_no_waiting_labels(plan: Plan, partitions: Sequence[str], at: Positions) -> None:
     """Raise SourceError if an earlier run with a label delay has left labels waiting."""
     for name in partitions:
         labeled = at.get(name_in_pass(name, LABELS), at.get(name, 0))
-        if labeled < at.get(name, 0) and labeled not in waiting_folder(plan).ends(name):
+        if labeled < at.get(name, 0) and labeled not in waiting_folder(plan).safe_offsets(name):
             raise SourceError(
                 name,
                 labeled,
@@ -206,7 +211,7 @@ def _check_none_wait(plan: Plan, partitions: Sequence[str], at: Positions) -> No
 def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
     """Return a key for each record, such that records of the same slate have equal keys."""
     keys = plan.examples.features.slate_keys(columns)
-    if plan.open_join is None and only_counted(columns) is None:
+    if plan.open_join is None and count_only_mask(columns) is None:
         return keys
     # A joiner writes a slate's examples together. Its other records of that request are later events.
     return np.cumsum(keys != np.roll(keys, 1), dtype=np.uint64)
@@ -216,11 +221,11 @@ def _is_padded(plan: Plan, stage: Stage | None) -> bool:
     return (stage or "live") in plan.train.padded
 
 
-def _splits_freely(plan: Plan, stage: Stage | None) -> bool:
+def _is_splittable(plan: Plan, stage: Stage | None) -> bool:
     """Return whether several batches may be prepared as one, and split afterwards at any offset."""
     features = plan.examples.features
     return not (
-        any(enricher is not features.pairs for enricher in features.enrichers)
+        any(enricher is not features.pair_counts for enricher in features.enrichers)
         or features.selection
         or features.slate_columns
         or plan.train.delay
@@ -232,52 +237,54 @@ def _may_have_counts(plan: Plan) -> bool:
     return plan.examples.weight is not None and plan.examples.weight.counts is not False
 
 
-def _counting(plan: Plan, clock: Clock, skips: Skips, partitions: Sequence[str]) -> Counting:
+def _make_counting(plan: Plan, clock: Clock, skips: Skips, partitions: Sequence[str]) -> Counting:
     """Return the repeats of a job with weights. A source that can be live has no second reader."""
     from trilith.worker.stream.counts import Counting
 
-    examples, model = plan.examples, Pipeline.of(plan.make_model())
+    examples, model = plan.examples, Pipeline.from_model(plan.make_model())
     assert examples.weight is not None  # noqa: S101  # the caller checks it
-    source, stage = source_of(plan.source, partitions)
+    source, stage = source_for_partitions(plan.source, partitions)
     is_bandit = hasattr(model.core, "uncertainty")  # it filters each batch by example
     is_stepwise = plan.train.grain != "example" and not is_bandit
     is_finite, is_fake = not isinstance(source, LiveSource), model.loss.name.startswith("fake")
     others = examples.explode, examples.sampling, examples.update_rule, plan.train.replay
-    is_possible = _splits_freely(plan, stage) and not (any(others) or plan.train.unique or is_fake)
-    is_possible &= not examples.features.is_live
+    is_possible = _is_splittable(plan, stage) and not (any(others) or plan.train.unique or is_fake)
+    is_possible &= not examples.features.is_stateful
     is_possible &= is_finite or not (is_stepwise or model.is_layered)
 
-    def read(span: Span) -> list[Prepared]:
-        found: list[Prepared] = []
+    def read_span(span: Span) -> list[PreparedBatch]:
+        found: list[PreparedBatch] = []
         with suppress(SourceError):  # the stream's own reader raises it at that offset
-            found.extend(_read_again(plan, clock, skips, span))
+            found.extend(_reread_span(plan, clock, skips, span))
         return found
 
     is_timed, reads = not isinstance(examples.event_time, OffsetClock), is_finite and is_possible
-    reader, size = read if reads else None, plan.train.batch_size
+    reader, size = read_span if reads else None, plan.train.batch_size
     return Counting(examples.weight, reader, is_timed, is_stepwise, is_possible, size)
 
 
-def _read_again(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Iterator[Prepared]:
+def _reread_span(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Iterator[PreparedBatch]:
     """Yield the batches of a range of stream offsets, which are also their places. Raises SourceError."""
-    number = pass_of(span.partition)
-    source, _ = source_of(plan.source, [name_in_source(span.partition)])
+    number = pass_number(span.partition)
+    source, _ = source_for_partitions(plan.source, [strip_pass_suffix(span.partition)])
     # Do not wait for records that have been deleted.
-    stream = _reader(
+    stream = _make_stream_reader(
         plan, source, number, lambda _: DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
     ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
-    yield from prepare(drop_skipped(stream, skips_in_pass(skips, number)), plan.examples, clock)
+    yield from prepare_batches(
+        drop_skipped(stream, skips_in_pass(skips, number)), plan.examples, clock
+    )
 
 
-def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
+def _reread_examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
     """Read the examples in a range of stream offsets again, for replay. Raises SourceError."""
-    batches = [prepared.batch for prepared in _read_again(plan, clock, skips, span)]
+    batches = [prepared.batch for prepared in _reread_span(plan, clock, skips, span)]
     if not batches:
         raise SourceError(span.partition, span.begin, "the source no longer holds these records")
-    return concatenated(batches)
+    return concat_batches(batches)
 
 
-def _as_old(batches: Iterator[Prepared]) -> Iterator[Prepared]:
+def _backdate_ingestion_times(batches: Iterator[PreparedBatch]) -> Iterator[PreparedBatch]:
     """Use event time as the ingestion time of historical batches, so that staleness reflects their age."""
     for prepared in batches:
         batch = prepared.batch
@@ -286,7 +293,7 @@ def _as_old(batches: Iterator[Prepared]) -> Iterator[Prepared]:
         yield replace(prepared, batch=batch)
 
 
-def _stop(plan: Plan, known: int, partitions: Sequence[str], place: int) -> int | None:
+def _record_limit(plan: Plan, known: int, partitions: Sequence[str], place: int) -> int | None:
     """Return the record count at which this worker stops because of train.max_examples, or None for no limit.
 
     `known` is the total number of partitions. Each worker stops after its share of the remaining records.

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
 
 
-def calibration_of(
+def resolve_calibration(
     job: LoadedJob, features: FeatureSpec, errors: ErrorLocations
 ) -> PlattScaling | None:
     """Return the settings of the calibration stage, if the job has one. Raises JobFileError."""

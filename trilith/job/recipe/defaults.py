@@ -10,8 +10,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, ModelRecipe
-from trilith.job.recipe.examples import heads_of
-from trilith.job.recipe.negatives import sampling_of
+from trilith.job.recipe.examples import model_heads
+from trilith.job.recipe.negatives import resolve_negative_sampling
 from trilith.model.features.statistic import VIEW
 from trilith.model.labeling.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
@@ -75,13 +75,15 @@ class Defaults:
     recipe: ModelRecipe = field(default_factory=ModelRecipe)
 
     @property
-    def _model(self) -> ModelOptions:
-        return self.job.settings.model.in_job(self.job.code_folder, self.job.settings.train.seed)
+    def _model_options(self) -> ModelOptions:
+        return self.job.settings.model.with_job_settings(
+            self.job.code_folder, self.job.settings.train.seed
+        )
 
     @property
-    def _shift(self) -> float:
-        sampling = sampling_of(self.job)
-        return 0.0 if sampling is None else sampling.shift
+    def _sampling_shift(self) -> float:
+        sampling = resolve_negative_sampling(self.job)
+        return 0.0 if sampling is None else sampling.logit_shift
 
     @property
     def _keeps_adapting(self) -> bool:
@@ -90,33 +92,39 @@ class Defaults:
         return is_new if given is None else given
 
     def _with_decay(self, default: Optimizer) -> Optimizer:
-        if isinstance(default, AdaGrad) and self._keeps_adapting and not self._model.adds_evidence:
+        if (
+            isinstance(default, AdaGrad)
+            and self._keeps_adapting
+            and not self._model_options.adds_evidence
+        ):
             return replace(default, decay=_DECAY)
         return default
 
     @property
     def supports_per_example(self) -> bool:
         """Whether the model supports per-example updates. Multi-label models need batches."""
-        return self._model.by_example and self.job.settings.labels is None
+        return self._model_options.by_example and self.job.settings.labels is None
 
     def initial_bias(self, stored: ModelRecipe | None) -> Decision[float | None]:
         """Return the initial bias as log-odds, or None to use the positive rate observed so far."""
         if self.job.settings.base is not None:
             # Start at the base model's prediction, which assumes that no negatives are dropped.
-            return Decision(-self._shift)
-        if self._model.adds_evidence:
+            return Decision(-self._sampling_shift)
+        if self._model_options.adds_evidence:
             # A moving offset would invalidate the evidence of earlier examples.
             return Decision(0.0)
         if (given := self.job.settings.train.initial_bias) is not None:
             return Decision(given, "the job sets it", "train.initial_bias")
         was_fixed = stored is not None and stored.initial_bias.value is not None
-        has_base_rate = self._model.predicts and self.loss.variable == BASE_RATE
+        has_base_rate = self._model_options.predicts and self.loss.variable == BASE_RATE
         return _EARLY_BIAS if was_fixed and has_base_rate else Decision(None)
 
-    def floor(self, stored: ModelRecipe | None) -> Decision[bool]:
+    def uses_base_rate_floor(self, stored: ModelRecipe | None) -> Decision[bool]:
         """Return whether predictions shrink toward the base rate while the model loses to it (ADR 0123)."""
         settings, key = self.job.settings, "train.floor"
-        if self._model.adds_evidence or not (self._model.predicts and self.loss.logistic_labels):
+        if self._model_options.adds_evidence or not (
+            self._model_options.predicts and self.loss.logistic_labels
+        ):
             return Decision(False, "it needs gradient steps on the logistic loss")
         if settings.train.floor is not None:
             return Decision(settings.train.floor, "the job sets it", key)
@@ -132,7 +140,7 @@ class Defaults:
 
     @property
     def loss(self) -> Loss:
-        heads = heads_of(self.job)
+        heads = model_heads(self.job)
         if heads:
             return HeadsLoss(heads)
         label = self.job.settings.label
@@ -148,26 +156,28 @@ class Defaults:
             return Decision("float32", "a regression may need more precision than bfloat16", key)
         return Decision(wanted, "the job sets it", key)
 
-    def model_maker(
+    def model_factory(
         self, layout: FeatureLayout, statistics: Statistics | None, stages: dict[str, object]
     ) -> ModelFactory:
         """Return the factory for the job's model. `stages` has each stage's settings, or None."""
-        if not self._model.predicts:
-            return ModelFactory(self._model, layout, self.loss.heads)
+        if not self._model_options.predicts:
+            return ModelFactory(self._model_options, layout, self.loss.heads)
         options = {name: stage for name, stage in stages.items() if stage is not None}
         if self.recipe.stacking.value:
             required = (
-                self._module_inputs(statistics) if statistics and self._model.loads else frozenset()
+                self._module_inputs(statistics)
+                if statistics and self._model_options.dependencies
+                else frozenset()
             )
             legacy = self.recipe.version == LEGACY_VERSION
             options[STACKING] = Stacking(
-                layout, statistics, self._model.has_layers, required, legacy
+                layout, statistics, self._model_options.has_layers, required, legacy
             )
         options |= {FLOOR: True} if self.recipe.floor.value else {}
         full = min(self.job.settings.train.batch_size or _FULL_BATCH, _FULL_BATCH)
         bias, precision = self.recipe.initial_bias.value, self.precision.value
-        spec = PipelineSpec(layout, self.loss, bias, self._shift, options, full, precision)
-        return ModelFactory(self._model, layout, self.loss.heads, spec)
+        spec = PipelineSpec(layout, self.loss, bias, self._sampling_shift, options, full, precision)
+        return ModelFactory(self._model_options, layout, self.loss.heads, spec)
 
     def _module_inputs(self, statistics: Statistics) -> frozenset[str]:
         """Return the statistics that a user's module gets without stacking, because its code may name them."""
@@ -186,40 +196,40 @@ class Defaults:
         """Return a table's optimizer from the job file, or the default."""
         section = self.job.settings.tables.get(table)
         found = None if section is None else section.optimizer
-        found = found or self._with_decay(self._row_default(table, layout))
+        found = found or self._with_decay(self._default_row_optimizer(table, layout))
         if not isinstance(found, Kalman):
             return found
-        has_floor = self.job.document.at(("tables", table, "optimizer", "variance_floor"))
+        has_floor = self.job.document.value_at(("tables", table, "optimizer", "variance_floor"))
         floor = found.variance_floor if has_floor or self._keeps_adapting else 0.0
-        return replace(found, fields=max(1, layout.things), variance_floor=floor)
+        return replace(found, fields=max(1, layout.feature_count), variance_floor=floor)
 
-    def _row_default(self, table: str, layout: FeatureLayout) -> Optimizer:
-        found = self._of_store(table)
+    def _default_row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:
+        found = self._stored_optimizer(table)
         if found is None and self.loss.heads:
             # All features of an example correct the same error at once, so they share the rate.
-            rate = _RATE_OF_ALL / max(1, layout.things)
+            rate = _RATE_OF_ALL / max(1, layout.feature_count)
             return AdaGrad(learning_rate=min(max(rate, _LEAST_RATE), _LARGEST_RATE))
-        return found or self._by_model()
+        return found or self._model_default_optimizer()
 
     def dense_optimizer(self, variable: str, layout: FeatureLayout) -> Optimizer:
         """Return the optimizer of a dense variable: `linear` (bias and numeric weights) or a layer."""
         if self.job.settings.dense.optimizer is not None:
             return self.job.settings.dense.optimizer
-        default = self._dense_default(variable, layout)
+        default = self._default_dense_optimizer(variable, layout)
         # A lone bias needs no decay, because the base rate and the IDs' weights follow a change.
         is_bias = variable == LINEAR and not layout.dense_width
         return default if is_bias else self._with_decay(default)
 
-    def _dense_default(self, variable: str, layout: FeatureLayout) -> Optimizer:
-        if not self._model.predicts:
+    def _default_dense_optimizer(self, variable: str, layout: FeatureLayout) -> Optimizer:
+        if not self._model_options.predicts:
             return Sgd(learning_rate=1.0)
         if self.recipe.initial_bias == _EARLY_BIAS:
-            return FtrlProximal(alpha=0.1) if self._model.is_linear else AdaGrad()
+            return FtrlProximal(alpha=0.1) if self._model_options.is_linear else AdaGrad()
         if variable.rpartition(".")[2] != LINEAR:
             # Layer gradients are small batch means, so a larger accumulator would slow training.
             return AdaGrad(learning_rate=0.01, initial_accumulator=1e-8)
         is_standard = layout.standardised and layout.normalised == layout.numbers
-        if is_standard and not self._model.has_layers:
+        if is_standard and not self._model_options.has_layers:
             # The slopes of a regression must reach a norm of up to 2.
             train = self.job.settings.train
             # Stores of earlier releases train several shards in few, large batches.
@@ -231,20 +241,20 @@ class Defaults:
         return AdaGrad()
 
     def initializer(self, leading_zeros: int) -> Initializer:
-        if self._model.is_linear:
+        if self._model_options.is_linear:
             return Initializer()
         return Initializer("normal", 0.01, leading_zeros)
 
-    def _by_model(self) -> Optimizer:
-        if not self._model.predicts or self._model.adds_evidence:
+    def _model_default_optimizer(self) -> Optimizer:
+        if not self._model_options.predicts or self._model_options.adds_evidence:
             return Sgd(learning_rate=1.0)
         return Kalman() if self.supports_per_example else AdaGrad()
 
-    def _of_store(self, table: str) -> Optimizer | None:
+    def _stored_optimizer(self, table: str) -> Optimizer | None:
         """Return the optimizer that a saved table was trained with, if it is not the current default."""
         if self.learned is None or table not in self.learned.description.tables:
             return None
         name = self.learned.description.tables[table].optimizer
-        if name == self._by_model().name or name not in OPTIMIZERS:
+        if name == self._model_default_optimizer().name or name not in OPTIMIZERS:
             return None
         return FtrlProximal(alpha=0.1) if name == FtrlProximal.name else OPTIMIZERS[name]()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from trilith.job.recipe.examples import event_time_of, label_of
+from trilith.job.recipe.examples import resolve_event_time, resolve_label
 from trilith.job.recipe.recommender import is_feed
-from trilith.job.recipe.slates import slates_of
+from trilith.job.recipe.slates import configured_slates
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.models.recommender import RecommenderModel
@@ -36,19 +36,19 @@ _HOW_TO_RUN = {
 }
 
 
-def definition_of(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[str, Any]:
+def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[str, Any]:
     """Return the keys of a valid job with the same model, whose source is a folder of Parquet files."""
     root, settings, errors = job.document.root, job.settings, ErrorLocations(job.document)
     found: dict[str, Any] = {"job": job.name, "source": {"format": "parquet", "path": DATA_FOLDER}}
     # The source format and the joiner imply settings, which must now be stated.
-    time = event_time_of(job, errors)
+    time = resolve_event_time(job, errors)
     if isinstance(time, EventTimeSpec):
         found["event_time"] = {"column": time.column, "unit": time.format}
     if settings.labels is None and not isinstance(settings.model, RecommenderModel):
-        found["label"] = {"column": label_of(job, errors).columns[0]}
+        found["label"] = {"column": resolve_label(job, errors).columns[0]}
     found |= {key: root[key] for key in _WHOLE_KEYS if root.get(key) is not None}
     train = {key: value for key, value in root.get("train", {}).items() if key != "quarantine"}
-    slates = (slates_of(job) if recipe is None else recipe.slates).value
+    slates = (configured_slates(job) if recipe is None else recipe.slates).value
     if slates is not None and slates.column is not None and not is_feed(job):
         train["metrics"] = {**train.get("metrics", {}), "impression": slates.column}
     if train:
@@ -66,7 +66,7 @@ def definition_of(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[str
     return found
 
 
-def without_definition(keys: dict[str, Any]) -> dict[str, Any]:
+def runtime_keys(keys: dict[str, Any]) -> dict[str, Any]:
     """Return the keys of a job that say how it runs, rather than which model it has."""
     found = {}
     for name, value in keys.items():
@@ -79,7 +79,7 @@ def without_definition(keys: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-def code_of(keys: dict[str, Any]) -> list[str]:
+def imported_names(keys: dict[str, Any]) -> list[str]:
     """Return the Python functions and classes that a job's model imports, as MODULE:NAME."""
     names = [column["function"] for column in (keys.get("computed") or {}).values()]
     return [*filter(None, [*names, (keys.get("model") or {}).get("module")])]

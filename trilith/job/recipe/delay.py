@@ -6,11 +6,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from trilith.job.recipe.examples import event_time_of
-from trilith.job.schema.compatibility import require
+from trilith.job.recipe.examples import resolve_event_time
+from trilith.job.schema.compatibility import require_compatible
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.assembly.label_delay import LabelDelay
-from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
+from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.ps.store.names import WAITING
 from trilith.worker.waiting_folder import WaitingFolder
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.train_section import TrainSection
 
 
-def delay_of(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
+def resolve_delay(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
     """Return when the job's labels arrive, or None if they are known at once. Raises JobFileError.
 
     An example with several labels waits for the longest delay, as it does in the joiner.
@@ -32,12 +32,12 @@ def delay_of(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
     columns = {label.known_at for label in labels if label.known_at is not None}
     if not (delays_s or columns):
         return None
-    time = event_time_of(job, errors)
+    time = resolve_event_time(job, errors)
     assert not isinstance(time, OffsetClock)  # noqa: S101  # the compatibility table rejects this
     return LabelDelay(
         round(max(delays_s) * 1e6) if delays_s else None,
         replace(time, column=columns.pop()) if columns else None,
-        USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ()),
+        USUAL_MISSING if settings.missing is None else MissingStrings(settings.missing, ()),
     )
 
 
@@ -52,17 +52,17 @@ def with_delay(train: TrainSection, *, is_live: bool) -> TrainSection:
 def check_waiting_folder(plan: JobConfig, job: LoadedJob) -> None:
     """Raise JobFileError if the job's store cannot hold the examples that wait for labels."""
     is_durable = plan.store is not None and not plan.store.url.startswith("memory:")
-    if plan.train.delay is not None and is_durable and _folder_of(plan) is None:
-        require(job.document, "object store")
+    if plan.train.delay is not None and is_durable and _waiting_path(plan) is None:
+        require_compatible(job.document, "object store")
 
 
 def waiting_folder(plan: JobConfig) -> WaitingFolder:
     """Return the folder for the job's waiting examples: in its store, or else a temporary one."""
-    folder = _folder_of(plan)
+    folder = _waiting_path(plan)
     return WaitingFolder(folder / WAITING) if folder else plan.train.waiting or WaitingFolder()
 
 
-def _folder_of(plan: Deployment) -> Path | None:
+def _waiting_path(plan: Deployment) -> Path | None:
     url = plan.store_url
     if not url or ("://" in url and not url.startswith(("file:", "local:"))):
         return None

@@ -7,15 +7,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 from trilith.ingest.joiner.spec import ACTION, REQUEST
-from trilith.ingest.sources.passes import name_in_source
+from trilith.ingest.sources.passes import strip_pass_suffix
 from trilith.job.recipe.recommender import event_weights, feed_events, selection_rules
 from trilith.job.schema.events import EVENT_TIMES
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.assembly.catalog_updates import UpdateRule
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.model.assembly.explode import LABEL
-from trilith.model.columns.computed import ComputedColumn, imported
-from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
+from trilith.model.columns.computed import ComputedColumn, import_function
+from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.features import FeatureSpec, ValueFeature
 from trilith.model.features.history import History
 from trilith.model.features.numeric import STANDARDIZED, Numeric
@@ -50,7 +50,7 @@ _LABELS: Mapping[str, str] = {
 _WITHOUT_LISTS = ("csv", "tsv")
 
 
-def feature_spec(
+def build_feature_spec(
     job: LoadedJob,
     slots: FeatureSlots,
     errors: ErrorLocations,
@@ -65,7 +65,7 @@ def feature_spec(
     """
     sections = job.settings.features
     names = [section.name for section in sections]
-    unscaled = set() if learned is None else _unscaled(learned, names)
+    unscaled = set() if learned is None else _unscaled_features(learned, names)
     reset = () if learned is None else learned.reset
     known = {
         feature.name: dict(feature.settings)
@@ -82,8 +82,8 @@ def feature_spec(
                 (*path, "name"), f"found {section.name} twice; give every feature a name of its own"
             )
         with errors.located_at(*path):
-            feature = section.feature(slots.slots[place], is_unscaled=section.name in unscaled)
-        for unknown in (name for name in feature.members if name not in names):
+            feature = section.to_feature(slots.slots[place], is_unscaled=section.name in unscaled)
+        for unknown in (name for name in feature.member_names if name not in names):
             key = next((key for key, value in section if value == unknown), "of")
             errors.reject(
                 (*path, key),
@@ -102,10 +102,10 @@ def feature_spec(
                 'lists; set one, such as separator: "|", or separator: "," for lists written by '
                 "Python, JSON or PostgreSQL",
             )
-        feature = feature.beside(job.code_folder)
+        feature = feature.with_folder(job.code_folder)
         if isinstance(feature, EncodedText) and (learned is not None or feature.name in known):
             with errors.located_at(*path):
-                feature = feature.pinned(known.get(feature.name))
+                feature = feature.with_pinned_encoder(known.get(feature.name))
         if is_unstable_sum(feature, job) and "pooling" not in section.model_fields_set:
             feature = _with_default_pooling(feature, known, names)
         if isinstance(feature, Numeric) and feature.normalised:
@@ -116,16 +116,16 @@ def feature_spec(
     with errors.located_at("features"):
         return FeatureSpec(
             tuple(features[place] for place in slots.order),
-            USUAL_MISSING if missing is None else MissingTexts(missing, ()),
-            _computed(job, errors),
+            USUAL_MISSING if missing is None else MissingStrings(missing, ()),
+            _computed_columns(job, errors),
             held={
                 section.name: value
                 for section in sections
                 if (value := getattr(section, "in_requests", None)) is not None
             },
-            recommended=_recommended(job, features.values(), errors),
-            item=_item(job, features.values()),
-            drawn=drawn_items(job),
+            recommended=_recommended_feature_name(job, features.values(), errors),
+            item=_item_feature_name(job, features.values()),
+            drawn=negative_settings(job),
             selection=selection_rules(job, errors),
         )
 
@@ -161,13 +161,13 @@ def _with_default_pooling(
     before = (
         [history.name] if history.name in known else [name for name in known if name not in names]
     )
-    if not any(known[name] == history.meaning() for name in before):
+    if not any(known[name] == history.trained_settings() for name in before):
         return replace(history, pooling="mean")
     logger.warning("%s", unstable_sum_warning(history.name))
     return history
 
 
-def _item(job: LoadedJob, features: Collection[Feature]) -> str | None:
+def _item_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | None:
     """Return the name of the feature that identifies a request's candidates, or None if it is not known."""
     serve, bandit = job.settings.serve, job.settings.bandit
     ids = {feature.name: feature.columns[0] for feature in features if feature.reads == "id"}
@@ -176,7 +176,7 @@ def _item(job: LoadedJob, features: Collection[Feature]) -> str | None:
     return next((name for column in columns for name in ids if ids[name] == column), None)
 
 
-def _recommended(
+def _recommended_feature_name(
     job: LoadedJob, features: Collection[Feature], errors: ErrorLocations
 ) -> str | None:
     """Return the name of the item feature for top-k retrieval, or None without retrieval. Raises
@@ -197,7 +197,7 @@ def _recommended(
         feature.name
         for feature in features
         if feature.reads == "id"
-        and not feature.is_remembered
+        and not feature.is_stateful
         and feature.name not in held
         and feature.columns[0] not in (settings.computed or {})
     ]
@@ -227,13 +227,13 @@ def _check_available(job: LoadedJob, features: Collection[Feature], errors: Erro
         )
 
 
-def drawn_items(job: LoadedJob) -> tuple[int, int] | None:
+def negative_settings(job: LoadedJob) -> tuple[int, int] | None:
     """Return `per_record` and `pool` of negatives.draw, if it draws the items that the job recommends."""
     settings = job.settings
     draw = None if settings.negatives is None else settings.negatives.draw
     if draw is None or (section := settings.serve.recommend) is None:
         return None
-    own = (feature.feature() for feature in settings.features if feature.name == section.item)
+    own = (feature.to_feature() for feature in settings.features if feature.name == section.item)
     is_drawn = any(name in draw.columns for feature in own for name in feature.columns)
     return (draw.per_record, draw.pool) if is_drawn else None
 
@@ -244,15 +244,15 @@ def update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | None:
     if settings.explode is not None:
         return None
     computed = {name: column.of for name, column in (settings.computed or {}).items()}
-    missing = USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ())
+    missing = USUAL_MISSING if settings.missing is None else MissingStrings(settings.missing, ())
     model, item = (
         settings.model,
         None if settings.serve.recommend is None else settings.serve.recommend.item,
     )
     item = model.item if isinstance(model, RecommenderModel) else item
-    features = [section.feature() for section in settings.features]
+    features = [section.to_feature() for section in settings.features]
     # With drawn negatives, an item alone is an anonymous click.
-    return UpdateRule.of(
+    return UpdateRule.from_features(
         features, labels, computed, missing, None if draws_negatives(job) else item
     )
 
@@ -266,16 +266,16 @@ def unjoined_rule(job: LoadedJob) -> UpdateRule | None:
     return rule.with_events(label.column, users, {REQUEST, ACTION} - {label.event or ""})
 
 
-def _computed(job: LoadedJob, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:
+def _computed_columns(job: LoadedJob, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:
     found = []
     for name, section in (job.settings.computed or {}).items():
         with errors.located_at("computed", name):
-            function = imported(section.function, job.document.folder)
+            function = import_function(section.function, job.document.folder)
             found.append(ComputedColumn(name, function, dict(section.of)))
     return tuple(found)
 
 
-def _unscaled(learned: TrainedModel, names: Sequence[str]) -> Collection[str]:
+def _unscaled_features(learned: TrainedModel, names: Sequence[str]) -> Collection[str]:
     """Return the numeric features that the stored model was trained on without scaling.
 
     Old checkpoints that do not record feature names never scaled any feature.
@@ -286,7 +286,7 @@ def _unscaled(learned: TrainedModel, names: Sequence[str]) -> Collection[str]:
     return {feature.name for feature in stored if dict(feature.settings).get("scale") == "1"}
 
 
-def named_features(job: LoadedJob, features: FeatureSpec) -> tuple[ValueFeature, ...]:
+def features_with_stored_names(job: LoadedJob, features: FeatureSpec) -> tuple[ValueFeature, ...]:
     """Return the features whose original ID strings are stored."""
     wanted = {
         section.name for section in job.settings.features if getattr(section, "keep_names", False)
@@ -302,7 +302,7 @@ def draws_negatives(job: LoadedJob) -> bool:
     return job.settings.negatives is not None and job.settings.negatives.draw is not None
 
 
-def heads_of(job: LoadedJob) -> tuple[Head, ...]:
+def model_heads(job: LoadedJob) -> tuple[Head, ...]:
     """Return the heads of a multi-label model, or () for a single label."""
     return tuple(
         Head(section.name or section.column, LOSSES[section.loss], section.weight)
@@ -310,7 +310,7 @@ def heads_of(job: LoadedJob) -> tuple[Head, ...]:
     )
 
 
-def label_of(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLabels:
+def resolve_label(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLabels:
     """Return the labels set by the job or implied by its source format. Raises JobFileError if none."""
     if isinstance(job.settings.model, RecommenderModel):
         return event_weights(job, job.settings.model)
@@ -333,7 +333,7 @@ def label_of(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLabels:
 
 
 def _head_labels(job: LoadedJob, errors: ErrorLocations) -> HeadLabels:
-    settings, heads = job.settings, heads_of(job)
+    settings, heads = job.settings, model_heads(job)
     names = [head.name for head in heads]
     specs = []
     for place, section in enumerate(settings.labels or ()):
@@ -347,7 +347,7 @@ def _head_labels(job: LoadedJob, errors: ErrorLocations) -> HeadLabels:
     return HeadLabels(heads, specs)
 
 
-def explode_of(
+def resolve_explode(
     job: LoadedJob, wanted: Sequence[str], features: FeatureSpec, errors: ErrorLocations
 ) -> ExplodeSpec | None:
     """Return the rule for expanding a record into several examples, or None. Raises JobFileError.
@@ -373,14 +373,14 @@ def explode_of(
         section,
         lists=lists,
         missing=features.missing,
-        optional=features.counted_names,
+        optional=features.counted_feature_names,
         whole=whole,
     )
-    shared = dict.fromkeys(name for name in wanted if name not in spec.makes)
+    shared = dict.fromkeys(name for name in wanted if name not in spec.output_columns)
     return replace(spec, repeated=tuple(shared))
 
 
-def event_time_of(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | OffsetClock:
+def resolve_event_time(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | OffsetClock:
     """Return how event time is determined: from a timestamp column, or else from the record order."""
     section = job.settings.event_time
     if section is None:
@@ -406,7 +406,7 @@ def event_time_of(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | Off
         )
 
 
-def has_clock(job: LoadedJob) -> bool:
+def has_event_time(job: LoadedJob) -> bool:
     """Return whether events have a time, from a column or from a configured record rate."""
     return job.settings.event_time is not None or job.settings.source.format in EVENT_TIMES
 
@@ -414,7 +414,7 @@ def has_clock(job: LoadedJob) -> bool:
 _KEY = ("source", "unique")
 
 
-def unique_events(job: LoadedJob, errors: ErrorLocations) -> UniqueEvents | None:
+def resolve_deduplication(job: LoadedJob, errors: ErrorLocations) -> UniqueEvents | None:
     """Return the deduplication settings, or None if it is off. Raises JobFileError."""
     settings = job.settings
     section: UniqueSection | None = getattr(settings.source, "unique", None)
@@ -429,8 +429,8 @@ def unique_events(job: LoadedJob, errors: ErrorLocations) -> UniqueEvents | None
     draw = None if settings.negatives is None else settings.negatives.draw
     return UniqueEvents(
         section.column,
-        section.within if has_clock(job) else None,
+        section.within if has_event_time(job) else None,
         each=1 if draw is None else draw.per_record + 1,
-        missing=USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ()),
-        name_in_source=name_in_source,
+        missing=USUAL_MISSING if settings.missing is None else MissingStrings(settings.missing, ()),
+        name_in_source=strip_pass_suffix,
     )

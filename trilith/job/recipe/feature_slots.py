@@ -29,7 +29,7 @@ class FeatureSlots:
     slots: tuple[int, ...]
 
 
-def feature_slots(sections: Sequence[FeatureSection], stored: Features | None) -> FeatureSlots:
+def assign_slots(sections: Sequence[FeatureSection], stored: Features | None) -> FeatureSlots:
     """Assign each feature a slot (ID namespace). `stored` lists the checkpoint's features, if there is one.
 
     Stored features keep their order and slots, even if they were removed and added again. New features

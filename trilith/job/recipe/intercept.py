@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 INTERCEPT = "_intercept"
 
 
-def intercept_for(entries: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
+def intercept_feature(entries: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
     """Return the `features` entry of a constant ID, or None if the entries have IDs or no numeric column."""
     numbers = [entry for entry in entries if entry["kind"] == "numeric"]
     if not numbers or any(entry["kind"] not in ("numeric", "vector", "text") for entry in entries):

@@ -11,7 +11,7 @@ from trilith.job.model_recipe import (
     SlateRoles,
     StatisticsSet,
 )
-from trilith.job.recipe.slates import NO_SLATES, slates_of
+from trilith.job.recipe.slates import NO_SLATES, configured_slates
 from trilith.model.features.statistic import Statistic
 from trilith.model.stages.stacking import STACKING
 from trilith.ps.optimizers import BASE_RATE
@@ -26,17 +26,17 @@ def legacy_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
     statistics = [feature for feature in stored.features or () if feature.kind == Statistic.kind]
     ids = [dict(feature.settings).get("ids", "").split(", ") for feature in statistics]
     suffixes = {feature.name.rpartition(" ")[2] for feature in statistics}
-    found = StatisticsSet(len(ids), _roles(ids, suffixes), is_reduced="age" not in suffixes)
+    found = StatisticsSet(len(ids), _slate_roles(ids, suffixes), is_reduced="age" not in suffixes)
     return ModelRecipe(
         LEGACY_VERSION,
-        slates=slates_of(job) if "size" in suffixes else NO_SLATES,
+        slates=configured_slates(job) if "size" in suffixes else NO_SLATES,
         statistics=Decision(found if statistics else None),
         stacking=Decision(STACKING in stored.dense, "the store was created this way"),
         initial_bias=Decision(None if BASE_RATE in stored.dense else 0.0),
     )
 
 
-def _roles(ids: list[list[str]], suffixes: set[str]) -> SlateRoles:
+def _slate_roles(ids: list[list[str]], suffixes: set[str]) -> SlateRoles:
     """Infer the roles of features from the IDs by which each statistic is counted."""
     singles = tuple(dict.fromkeys(names[0] for names in ids if len(names) == 1 and names[0]))
     if pairs := [names for names in ids if len(names) > 1]:

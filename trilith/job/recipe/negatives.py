@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
 
 
-def sampling_of(job: LoadedJob) -> NegativeSampling | None:
+def resolve_negative_sampling(job: LoadedJob) -> NegativeSampling | None:
     """Return the negative sampling settings, or None if all negatives are kept."""
     section = job.settings.negatives
     if section is None or section.keep == 1:

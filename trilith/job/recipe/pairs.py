@@ -33,7 +33,7 @@ _COARSE, _FINE = 23, 15
 _SPLITS = 0, 2, 4
 
 
-def with_pairs(
+def with_pair_counts(
     given: RecipeInputs, features: FeatureSpec
 ) -> tuple[FeatureSpec, Decision[int | None]]:
     """Add the job's pair counts to its features, and return the number of pairs. Raises JobFileError."""
@@ -47,11 +47,11 @@ def with_pairs(
         advice = "set pairs: off, also in the base model's job"
         errors.reject(("pairs",), f"a regression with a base model has no pair counts; {advice}")
     section = wanted if isinstance(wanted, PairsSection) else PairsSection()
-    members = _members(features, section.boundaries or {}, errors)
+    members = _countable_features(features, section.boundaries or {}, errors)
     if not members:
         errors.reject(("pairs",), "no feature has one ID or number per example; leave pairs out")
     if section.of is None:
-        crosses = {feature.name for feature in features.with_fids if feature.members}
+        crosses = {feature.name for feature in features.fid_features if feature.member_names}
         names = [name for name in members if name not in crosses]
         every = ((first, last) for at, last in enumerate(names) for first in names[:at])
         pairs: Sequence[Sequence[str]] = list(islice(every, MOST_PAIRS))
@@ -63,14 +63,14 @@ def with_pairs(
     pairs = list(dict.fromkeys(tuple(sorted(pair)) for pair in pairs))
     singles = sorted(members, key=lambda name: all(name not in pair for pair in pairs))
     counted: list[tuple[Member, ...]] = [
-        (_alone(members[name]),) for name in singles[:_MOST_SINGLES]
+        (_standalone_member(members[name]),) for name in singles[:_MOST_SINGLES]
     ]
     counted += [(members[first], members[other]) for first, other in pairs]
     shares = LabelShares(loss) if isinstance(loss, NumericLoss) else None
     if shares:
         bucketed = [*((name,) for name in singles[:_MOST_SINGLES]), *pairs]
         finer = (
-            tuple(_finer(members[name], bits) for name in key)
+            tuple(_subdivide_buckets(members[name], bits) for name in key)
             for bits in _SPLITS
             for key in bucketed
         )
@@ -88,7 +88,7 @@ def with_pairs(
     return features, Decision(len(pairs), reason, "pairs.of")
 
 
-def _members(
+def _countable_features(
     features: FeatureSpec, boundaries: Mapping[str, Sequence[float]], errors: ErrorLocations
 ) -> dict[str, Member]:
     """Return the features that can be counted, by name. Those with `in_requests` differ in serving."""
@@ -100,7 +100,9 @@ def _members(
         errors.reject(("pairs", "boundaries", name), problem)
     for name, feature in numbers.items():
         with np.errstate(all="ignore"):
-            edges = feature.input_of(np.unique(np.array(boundaries.get(name, ()), np.float64)))
+            edges = feature.to_model_input(
+                np.unique(np.array(boundaries.get(name, ()), np.float64))
+            )
         bits = 0 if len(edges) else _COARSE
         found[name] = Buckets(name, layout.spans[name].start, bits, tuple(edges.tolist()))
     return {
@@ -108,11 +110,11 @@ def _members(
     }
 
 
-def _alone(member: Member) -> Member:
+def _standalone_member(member: Member) -> Member:
     return member if isinstance(member, Ids) else Buckets(member.name, member.column, _FINE)
 
 
-def _finer(member: Member, bits: int) -> Member:
+def _subdivide_buckets(member: Member, bits: int) -> Member:
     """Split each of a number's buckets into 2**bits. The outer ones are split for three widths of their neighbors."""
     if isinstance(member, Ids) or not bits or len(member.edges) == 1:
         return member

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.features import Bucketised, Categorical, DayOfWeek, HourOfDay
 from trilith.model.labeling.labels import LabelSpec
-from trilith.model.models.recommender import RecommenderModel, Recommending
+from trilith.model.models.recommender import RecommenderCore, RecommenderModel
 from trilith.model.recommender.events import EventWeights
 from trilith.model.recommender.exposure import Exposure
 from trilith.model.recommender.impressions import ImpressionReader
@@ -87,7 +87,7 @@ def impression_reader(features: FeatureSpec, model: Model) -> ImpressionReader |
     """Return the reader of what the selection rules and a feed's click model need, if the job has them."""
     if features.selection is None:
         return None
-    clicks = model.retrieval.clicks if isinstance(model, Recommending) else None
+    clicks = model.retrieval.clicks if isinstance(model, RecommenderCore) else None
     return ImpressionReader(() if clicks is None else clicks.names)
 
 
@@ -128,12 +128,12 @@ def with_recommender_tables(
     shards: tuple[ShardSpec, ...], features: FeatureSpec, model: Model
 ) -> tuple[ShardSpec, ...]:
     """Add the state tables of a recommender and of the selection rules to the shard specs."""
-    embeddings = (table for table in shards[0].tables if not table.is_state)
+    embeddings = (table for table in shards[0].tables if not table.is_state_table)
     ttl_s = {policy.slot: policy.ttl_s for table in embeddings for policy in table.slots}
-    own, exposure = [], Exposure.of(features)
-    if isinstance(model, Recommending):
-        own, exposure = model.retrieval.state.tables(ttl_s), model.retrieval.exposure
-    own += [] if exposure is None else exposure.tables(ttl_s)
+    own, exposure = [], Exposure.from_spec(features)
+    if isinstance(model, RecommenderCore):
+        own, exposure = model.retrieval.state.table_specs(ttl_s), model.retrieval.exposure
+    own += [] if exposure is None else exposure.table_specs(ttl_s)
     return tuple(replace(shard, tables=(*shard.tables, *own)) for shard in shards)
 
 

@@ -14,13 +14,13 @@ from trilith.base.errors import SpecError
 from trilith.job.errors import JobFileError
 from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.pairs import with_pairs
-from trilith.job.recipe.slates import decide_slates, slates_of
+from trilith.job.recipe.pairs import with_pair_counts
+from trilith.job.recipe.slates import configured_slates, decide_slates
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
 from trilith.job.schema.event_source import FilesSource
 from trilith.model.features.rows import InputRows
-from trilith.model.labeling.labels import FROM_ONE, STANDARD, USUAL_ENCODING, encodings_of
+from trilith.model.labeling.labels import FROM_ONE, STANDARD, USUAL_ENCODING, infer_label_encoding
 from trilith.model.loss import LOSSES
 
 if TYPE_CHECKING:
@@ -41,18 +41,20 @@ def resolve_recipe(
     """Return a job's recipe, and its features with the slates and statistics. Raises JobFileError."""
     slates = decide_slates(given, features.missing)
     # Even without slates, an example must not see the labels of its own request.
-    groups = slates.value or slates_of(given.job).value
+    groups = slates.value or configured_slates(given.job).value
     features = replace(features, slate_columns=groups.keys if groups else ())
-    features, pairs = with_pairs(given, features)
+    features, pairs = with_pair_counts(given, features)
     features, statistics = with_statistics(given, features, label, slates.value)
-    stacking = decide_stacking(given) if statistics.value or features.pairs else Decision(False)
+    stacking = (
+        decide_stacking(given) if statistics.value or features.pair_counts else Decision(False)
+    )
     initial_bias = Defaults(given.job).initial_bias(given.stored)
-    floor = Defaults(given.job).floor(given.stored)
+    floor = Defaults(given.job).uses_base_rate_floor(given.stored)
     recipe = ModelRecipe(given.version, slates, statistics, stacking, initial_bias, pairs, floor)
-    return msgspec.structs.replace(recipe, labels=_encodings(given, features)), features
+    return msgspec.structs.replace(recipe, labels=_label_encodings(given, features)), features
 
 
-def _encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str, str] | None]:
+def _label_encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str, str] | None]:
     """Return the stored encodings of the binary labels, or for a new model those of its first records."""
     settings, found, data = given.job.settings, dict[str, str](), given.data
     stored = (given.stored and given.stored.labels.value) or {}
@@ -74,7 +76,7 @@ def _encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str,
             with suppress(JobFileError), closing(chunks):  # a feed's label is optional
                 for number, records in enumerate(islice(chunks, _CHUNKS)):
                     rows = InputRows(records, np.empty(0, np.int64), features.missing)
-                    found |= (own := encodings_of(rows, name))
+                    found |= (own := infer_label_encoding(rows, name))
                     # Clicks that come first, with some double clicks, look like 1/2 until a 0 follows.
                     if own.get(name, FROM_ONE if number else "") != FROM_ONE:
                         break

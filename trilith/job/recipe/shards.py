@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import numpy as np
 
-from trilith.job.recipe.examples import named_features
-from trilith.job.recipe.training_mode import batch_size_of
-from trilith.job.schema.compatibility import require
+from trilith.job.recipe.examples import features_with_stored_names
+from trilith.job.recipe.training_mode import initial_batch_size
+from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.features import FidFeatureSection
 from trilith.job.schema.parameters import InitializerSection, TableSection
@@ -27,8 +27,8 @@ from trilith.ps.optimizers import GAINS, Kalman, QuantileSketch, RunningMean, Sg
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.buckets import specs_by_shard
 from trilith.ps.shard.shard import ShardSpec
-from trilith.ps.state.names import name_tables, name_tables_in
-from trilith.ps.store.description import ttl_in
+from trilith.ps.state.names import filter_name_tables, name_table_specs
+from trilith.ps.store.description import parse_slot_ttl
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ _MOST_DENSE_FLOATS = 1 << 32
 _MOST_BATCH_FLOATS = 1 << 32
 
 
-def shard_specs(
+def build_shard_specs(
     defaults: Defaults, features: FeatureSpec, model: Model, shards: int
 ) -> tuple[ShardSpec, ...]:
     """Return the tables and dense variables that each shard holds. Raises JobFileError.
@@ -73,15 +73,17 @@ def shard_specs(
         )
         for name in features.tables
     )
-    named = {feature.slot for feature in named_features(job, features)}
-    items = {feature.slot for feature in features.with_fids if feature.name == features.recommended}
+    named = {feature.slot for feature in features_with_stored_names(job, features)}
+    items = {
+        feature.slot for feature in features.fid_features if feature.name == features.recommended
+    }
     ttl_s = {
         policy.slot: policy.ttl_s
         for table in tables
         for policy in table.slots
         if policy.slot in items
     }
-    kept = name_tables({slot: ttl_s.get(slot) for slot in named}) if named else ()
+    kept = name_table_specs({slot: ttl_s.get(slot) for slot in named}) if named else ()
     with errors.located_at("dense"):
         dense = [
             DenseSpec(
@@ -99,8 +101,8 @@ def shard_specs(
             dense.append(DenseSpec(GAINS, (len(names), 2), Sgd(), parts=(names, None)))
         if job.settings.weight or (learned and HISTOGRAM.name in learned.description.dense):
             dense.append(HISTOGRAM)
-    _check_sizes(batch_size_of(job, defaults.recipe), features, model, dense, errors)
-    fingerprint = f"{job.name}@{_fingerprint(job, features, tables, dense)}"
+    _check_sizes(initial_batch_size(job, defaults.recipe), features, model, dense, errors)
+    fingerprint = f"{job.name}@{_model_fingerprint(job, features, tables, dense)}"
     with errors.located_at("tables"):
         whole = ShardSpec(
             model=fingerprint,
@@ -153,7 +155,7 @@ def _check_tables(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations)
                 f"{', '.join(sorted(known))}",
             )
     for name in job.settings.tables:
-        if name_tables_in([name]):
+        if filter_name_tables([name]):
             errors.reject(
                 ("tables", name),
                 "this name is reserved for the table that stores original ID strings; choose "
@@ -174,7 +176,7 @@ def _with_reserved(table: TableSpec, learned: TrainedModel | None, reserved: Fea
     stored = learned.description.tables.get(table.name)
     settings = {} if stored is None else stored.slots
     more = {
-        feature.slot: SlotPolicy(feature.slot, ttl_in(settings.get(feature.slot, "")))
+        feature.slot: SlotPolicy(feature.slot, parse_slot_ttl(settings.get(feature.slot, "")))
         for feature in reserved
         if feature.table == table.name and feature.slot is not None and feature.slot not in known
     }
@@ -199,12 +201,12 @@ def _table_spec(
     if not isinstance(optimizer, Kalman):
         needs_kalman = defaults.loss.of_numbers or not job.settings.model.is_linear
         key = "optimizer" if needs_kalman else "initializer"
-        require(job.document, "optimizer other than Kalman", at=(*path, key))
+        require_compatible(job.document, "optimizer other than Kalman", at=(*path, key))
         if shards > 1:
-            require(job.document, "shards without Kalman", at=("train", "shards"))
+            require_compatible(job.document, "shards without Kalman", at=("train", "shards"))
     state = np.ones((1, optimizer.state_width(1)), np.float32)
     if job.settings.serve.uncertainty and optimizer.evidence(state) is None:
-        require(job.document, "optimizer without confidence")
+        require_compatible(job.document, "optimizer without confidence")
     slots = _slot_policies(job, features, name, errors)
     capacity = section.capacity_rows
     optional: dict[str, Any] = {}
@@ -289,12 +291,12 @@ def _slot_policy(section: FidFeatureSection, slot: int) -> SlotPolicy:
     return SlotPolicy(
         slot,
         None if section.ttl is None else math.ceil(section.ttl),
-        _admission(section.admission),
+        _admission_policy(section.admission),
         section.learning_rate,
     )
 
 
-def _admission(section: Admission | None) -> AdmissionPolicy:
+def _admission_policy(section: Admission | None) -> AdmissionPolicy:
     if section is None:
         return AdmitAll()
     if section.after is not None:
@@ -304,7 +306,7 @@ def _admission(section: Admission | None) -> AdmissionPolicy:
     return AdmitAll()
 
 
-def _fingerprint(
+def _model_fingerprint(
     job: LoadedJob, features: FeatureSpec, tables: Sequence[TableSpec], dense: Sequence[DenseSpec]
 ) -> str:
     """Return eight hex digits that hash all settings that define the meaning of the weights.
@@ -316,7 +318,7 @@ def _fingerprint(
     renamed = {QuantileSketch.name: RunningMean.name}
     described = {
         "features": features.fingerprint(),
-        "model": job.settings.model.identity(),
+        "model": job.settings.model.identity_settings(),
         "tables": {
             table.name: [table.width, table.optimizer.name, repr(table.initializer)]
             for table in tables

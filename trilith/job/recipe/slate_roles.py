@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.job.model_recipe import SlateRoles
-from trilith.job.recipe.examples import has_clock
+from trilith.job.recipe.examples import has_event_time
 from trilith.job.schema.slates import SlatesSection
-from trilith.model.columns.values import identifiers
+from trilith.model.columns.values import to_identifiers
 from trilith.model.features.slates import slate_keys
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 
@@ -25,28 +25,28 @@ if TYPE_CHECKING:
 _DIFFER = 0.05
 
 
-def shown_feature(
+def slate_item_feature(
     job: LoadedJob, features: FeatureSpec, page: str | None, sample: DataSample | None
 ) -> str | None:
     """Return the name of the item ID feature of a job with slates, or None if it cannot be determined."""
-    if (page is None and job.settings.explode is None) or not has_clock(job):
+    if (page is None and job.settings.explode is None) or not has_event_time(job):
         return None
     known = [
         feature
-        for feature in features.with_fids
+        for feature in features.fid_features
         if feature.columns and (feature.pooling is None or not feature.has_many)
     ]
     roles = _observed_roles(job, features, known, page, sample)
     return None if roles is None else next(iter(roles.items), None)
 
 
-def roles_of(
+def decide_slate_roles(
     given: RecipeInputs, features: FeatureSpec, known: dict[str, FidFeature], slates: Slates | None
 ) -> SlateRoles:
     """Return which ID features describe items, context and the user. By default, all are item features."""
     section = given.job.settings.slates
     if isinstance(section, SlatesSection) and section.items and not given.is_loaded:
-        return _with_items(tuple(dict.fromkeys(section.items)), known.values())
+        return _roles_from_items(tuple(dict.fromkeys(section.items)), known.values())
     if given.stored is not None and given.stored.statistics.value is not None:
         roles = given.stored.statistics.value.roles
         items = tuple(name for name in roles.items if name in known)
@@ -73,7 +73,9 @@ def _observed_roles(
     if explode is not None:
         made = {*explode.lists}
         items = [
-            feature.name for feature in known if not made.isdisjoint(_columns(feature, features))
+            feature.name
+            for feature in known
+            if not made.isdisjoint(_feature_columns(feature, features))
         ]
         shared = [feature.name for feature in known if feature.name not in items]
         return SlateRoles(tuple(items), tuple(shared), next(iter(shared), None))
@@ -94,7 +96,7 @@ def _observed_roles(
     shown, shared_ids = dict[str, int](), dict[str, int]()
     for feature in wanted:
         ids = column_fids(
-            np.uint64(0), identifiers(records.column(feature.columns[0]))[0], features.missing
+            np.uint64(0), to_identifiers(records.column(feature.columns[0]))[0], features.missing
         )[order]
         differ = np.count_nonzero(is_same & (ids[1:] != ids[:-1])) > _DIFFER * same
         (shown if differ else shared_ids)[feature.name] = len(
@@ -113,16 +115,16 @@ def _configured_roles(job: LoadedJob, known: Sequence[FidFeature]) -> SlateRoles
     impressions = job.settings.serve.impressions
     item = None if impressions is None else impressions.item
     items = tuple(feature.name for feature in known if item in feature.columns)
-    return _with_items(items, known) if items else None
+    return _roles_from_items(items, known) if items else None
 
 
-def _with_items(items: tuple[str, ...], known: Iterable[FidFeature]) -> SlateRoles:
+def _roles_from_items(items: tuple[str, ...], known: Iterable[FidFeature]) -> SlateRoles:
     shared = tuple(
         feature.name for feature in known if feature.columns and feature.name not in items
     )
     return SlateRoles(items, shared, next(iter(shared), None))
 
 
-def _columns(feature: FidFeature, features: FeatureSpec) -> set[str]:
-    members = (member for member in features.with_fids if member.name in feature.members)
+def _feature_columns(feature: FidFeature, features: FeatureSpec) -> set[str]:
+    members = (member for member in features.fid_features if member.name in feature.member_names)
     return {*feature.columns, *(name for member in members for name in member.columns)}

@@ -15,7 +15,7 @@ from trilith.model.features.slates import DRAWN_SLATE, LEAST_MEAN_SIZE, is_in_sl
 if TYPE_CHECKING:
     from trilith.job.model_recipe import RecipeInputs
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.columns.missing import MissingStrings
 
 _KEY = "slates"
 NO_SLATES = Decision[Slates | None](None, "the model was defined without them", _KEY)
@@ -25,9 +25,9 @@ _SINGLE_ROWS = Decision[Slates | None](None, "most of the first slates have one 
 _LEAST_RECORDS = 16
 
 
-def decide_slates(given: RecipeInputs, missing: MissingTexts) -> Decision[Slates | None]:
+def decide_slates(given: RecipeInputs, missing: MissingStrings) -> Decision[Slates | None]:
     """Return the slates of a job's model. Stored statistics depend on them, so only the model's keys change them."""
-    settings, own = given.job.settings, slates_of(given.job)
+    settings, own = given.job.settings, configured_slates(given.job)
     if is_feed(given.job):
         return NO_SLATES  # it compares no items, although its batches keep each request whole
     is_new = given.version > LEGACY_VERSION
@@ -53,7 +53,7 @@ def decide_slates(given: RecipeInputs, missing: MissingTexts) -> Decision[Slates
     return own if _is_declared(own) or _ranks_candidates(given.job) else NO_SLATES
 
 
-def slates_of(job: LoadedJob) -> Decision[Slates | None]:
+def configured_slates(job: LoadedJob) -> Decision[Slates | None]:
     """Return how the job file groups examples, whether or not the model compares them."""
     settings = job.settings
     named = settings.slate_column
@@ -76,7 +76,7 @@ def has_ranking_metrics(job: LoadedJob) -> bool:
     join = job.settings.join
     # The other policies write a slate before its clicks are known.
     is_whole = join is not None and join.policy in ("wait", "drop")
-    return _is_declared(slates_of(job)) or (is_whole and _ranks_candidates(job))
+    return _is_declared(configured_slates(job)) or (is_whole and _ranks_candidates(job))
 
 
 def _ranks_candidates(job: LoadedJob) -> bool:
@@ -87,7 +87,7 @@ def _ranks_candidates(job: LoadedJob) -> bool:
     if settings.bandit or settings.serve.recommend or (logged and logged.top):
         return True
     item = ITEM if logged is None else logged.item
-    return any({item, POSITION} & {*section.feature().columns} for section in settings.features)
+    return any({item, POSITION} & {*section.to_feature().columns} for section in settings.features)
 
 
 def _is_declared(slates: Decision[Slates | None]) -> bool:

@@ -12,8 +12,8 @@ from trilith.model.features import ENRICHERS
 from trilith.model.features.pair_counts import PairCounts
 from trilith.model.recommender.retrieval_logs import retrieval_logs
 from trilith.ps.merge_rules import Overwrite
-from trilith.ps.state.names import name_tables_in
-from trilith.ps.state.tables import state_table
+from trilith.ps.state.names import filter_name_tables
+from trilith.ps.state.tables import state_spec
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,7 +35,7 @@ def with_enrichers(job: LoadedJob, features: FeatureSpec) -> FeatureSpec:
     ]
     if not enrichers:
         return features
-    is_tallied = tallied_columns(job) is not None
+    is_tallied = counter_record_columns(job) is not None
     return replace(features, enrichers=(*enrichers, *features.enrichers), is_tallied=is_tallied)
 
 
@@ -51,12 +51,14 @@ def with_state_tables(
     """
     stored = {}
     if learned is not None:
-        from trilith.ps.store.migration import migrated
+        from trilith.ps.store.migration import migrate_table
 
         names = learned.description.state_tables.difference(learned.reset)
-        names.difference_update(name_tables_in(names))
-        stored = {name: migrated(name, learned.description.tables[name]) for name in sorted(names)}
-    slots = {feature.name: feature.slot for feature in features.with_fids}
+        names.difference_update(filter_name_tables(names))
+        stored = {
+            name: migrate_table(name, learned.description.tables[name]) for name in sorted(names)
+        }
+    slots = {feature.name: feature.slot for feature in features.fid_features}
     tables = [*shards[0].tables, *([] if unique is None else [unique.table_spec()])]
     if features.statistics is not None:
         tables.append(features.statistics.table_spec(slots))
@@ -73,15 +75,15 @@ def with_state_tables(
             )
             if (before := stored.get(enricher.table)) is not None:
                 width, own = max(width, before.width), {**dict.fromkeys(before.slots, 1), **own}
-            tables.append(state_table(enricher.table, width, enricher.rule, own))
+            tables.append(state_spec(enricher.table, width, enricher.rule, own))
     for name, before in stored.items():
         if all(table.name != name for table in tables):
             unused = Overwrite(before.optimizer), dict.fromkeys(before.slots, 1)
-            tables.append(replace(state_table(name, before.width, *unused), is_served=False))
+            tables.append(replace(state_spec(name, before.width, *unused), is_served=False))
     return tuple(replace(shard, tables=tuple(tables)) for shard in shards)
 
 
-def tallied_columns(job: LoadedJob) -> frozenset[str] | None:
+def counter_record_columns(job: LoadedJob) -> frozenset[str] | None:
     """Return the columns that the joiner copies into count-only records, or None if it writes none.
 
     Count-only records update count and history features before the labeled example is ready. They require
@@ -91,7 +93,9 @@ def tallied_columns(job: LoadedJob) -> frozenset[str] | None:
     if settings.join is None or settings.serve.impressions is None:
         return None
     if settings.statistics is None:
-        if not (has_rules or any(section.feature().is_remembered for section in settings.features)):
+        if not (
+            has_rules or any(section.to_feature().is_stateful for section in settings.features)
+        ):
             return None
     elif settings.statistics != "auto" and settings.statistics.mean:
         return None

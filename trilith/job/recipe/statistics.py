@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, SlateRoles, StatisticsSet
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.examples import heads_of
-from trilith.job.recipe.slate_roles import roles_of
+from trilith.job.recipe.examples import model_heads
+from trilith.job.recipe.slate_roles import decide_slate_roles
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.slates import SlatesSection
@@ -45,11 +45,11 @@ def with_statistics(
     section = StatisticsSection() if wanted == "auto" else wanted
     known = {
         feature.name: feature
-        for feature in features.with_fids
+        for feature in features.fid_features
         if feature.pooling is None or not feature.has_many
     }
     _check_names(section.of or (), known, (*_PATH, "of"), errors)
-    heads = [head.name for head in heads_of(job)]
+    heads = [head.name for head in model_heads(job)]
     labels = tuple(heads or label.columns[:1])
     for at, window_s in enumerate(section.windows):
         if window_s % TICK_S:
@@ -58,11 +58,11 @@ def with_statistics(
                 f"the window is {window_s:g} s; give an even number of seconds, 10 or more",
             )
     windows_s = tuple(sorted({round(window_s) for window_s in section.windows}))
-    measured = _measured(section.count, labels, errors)
+    measured = _counted_outcomes(section.count, labels, errors)
     has_slates, is_reduced = slates is not None, False
     if section.of is not None:
         roles, reason = SlateRoles(tuple(section.of)), "the full set for each listed feature"
-        counted, inputs = _listed(section.of, labels, windows_s, has_slates=has_slates)
+        counted, inputs = _named_statistics(section.of, labels, windows_s, has_slates=has_slates)
     else:
         # A bandit's crosses, and fixed features such as the position, are neither items nor users.
         skipped = {
@@ -72,26 +72,26 @@ def with_statistics(
         known = {name: feature for name, feature in known.items() if name not in skipped}
         if isinstance(job.settings.slates, SlatesSection):
             _check_names(job.settings.slates.items, known, ("slates", "items"), errors)
-        roles = roles_of(given, features, known, slates)
+        roles = decide_slate_roles(given, features, known, slates)
         is_legacy = given.version == LEGACY_VERSION
         if has_slates and (roles.items or is_legacy):
-            counted, inputs = _in_slates(roles, labels, windows_s)
+            counted, inputs = _slate_statistics(roles, labels, windows_s)
             items = ", ".join(roles.items) or "none"
             reason = f"item features: {items}; user: {roles.who or 'none'}"
         else:
             names = roles.items if is_legacy else (*roles.items, *roles.shared)
-            counted, inputs = _listed(names, labels, windows_s, has_slates=False)
+            counted, inputs = _named_statistics(names, labels, windows_s, has_slates=False)
             reason = "the full set for each ID feature"
-            if why := _why_reduced(given, len(inputs)):
+            if why := _reduced_statistics_reason(given, len(inputs)):
                 is_reduced, reason = True, f"a few for each ID feature, because {why}"
-                inputs = tuple(_reduced(counted, labels, windows_s))
-            inputs = (*inputs, *_sizes(has_slates=has_slates))
+                inputs = tuple(_reduced_statistics(counted, labels, windows_s))
+            inputs = (*inputs, *_slate_size_statistics(has_slates=has_slates))
     inputs = tuple(
         statistic
         for statistic in inputs
         if statistic.context == "size" or (statistic.outcome or VIEW) in measured
     )
-    inputs = (*inputs, *_means(section.mean, inputs, windows_s))
+    inputs = (*inputs, *_mean_statistics(section.mean, inputs, windows_s))
     used = {statistic.of for statistic in inputs}
     counted = tuple(key for key in counted if key in used)
     statistics = Statistics(counted, inputs, labels, windows_s, section.mean)
@@ -119,7 +119,7 @@ def _check_names(
             )
 
 
-def _why_reduced(given: RecipeInputs, full: int) -> str | None:
+def _reduced_statistics_reason(given: RecipeInputs, full: int) -> str | None:
     """Return why a job without slates gets a few statistics, or None if it gets all `full` of them."""
     is_new, model = given.version > LEGACY_VERSION, given.job.settings.model
     if (base := given.base) is not None:
@@ -130,12 +130,12 @@ def _why_reduced(given: RecipeInputs, full: int) -> str | None:
         return "more would slow this model down"
     if not is_new and full > _LEGACY_LIMIT:
         return f"the store was created with a limit of {_LEGACY_LIMIT}"
-    if is_new and Defaults(given.job).loss.of_numbers and not model.loads:
+    if is_new and Defaults(given.job).loss.of_numbers and not model.dependencies:
         return None
     return None if decide_stacking(given).value else "more add noise without stacking"
 
 
-def _means(
+def _mean_statistics(
     columns: Sequence[str], inputs: Sequence[Statistic], windows_s: Sequence[int]
 ) -> Iterator[Statistic]:
     """Yield the running-mean features of `columns` for each single ID feature that has statistics."""
@@ -144,10 +144,10 @@ def _means(
         if len(statistic.of.of) == 1:
             contexts.setdefault(statistic.of, {})[statistic.context] = None
     for of, seen in contexts.items():
-        yield from _inputs(of, "mean", columns, windows_s, tuple(seen))
+        yield from _expand_statistics(of, "mean", columns, windows_s, tuple(seen))
 
 
-def _measured(
+def _counted_outcomes(
     names: Sequence[str] | None, labels: Sequence[str], errors: ErrorLocations
 ) -> Collection[str]:
     """Return the event types (views and labels) that the job file key statistics.count selects."""
@@ -162,7 +162,7 @@ def _measured(
     return {outcomes[name] for name in names or outcomes}
 
 
-def _inputs(
+def _expand_statistics(
     of: CounterKey,
     measure: Measure,
     outcomes: Sequence[str],
@@ -175,65 +175,69 @@ def _inputs(
                 yield Statistic(of, measure, outcome, window_s, context)
 
 
-def _whole(
+def _full_statistics(
     of: CounterKey, labels: Sequence[str], windows_s: Sequence[int], contexts: Sequence[Context]
 ) -> Iterator[Statistic]:
-    yield from _inputs(of, "count", (VIEW, *labels), windows_s, contexts)
-    yield from _inputs(of, "rate", labels, windows_s, contexts)
-    yield from _inputs(of, "age", ("",), (0,), contexts)
-    yield from _inputs(of, "since", (VIEW, *labels), (0,), contexts)
+    yield from _expand_statistics(of, "count", (VIEW, *labels), windows_s, contexts)
+    yield from _expand_statistics(of, "rate", labels, windows_s, contexts)
+    yield from _expand_statistics(of, "age", ("",), (0,), contexts)
+    yield from _expand_statistics(of, "since", (VIEW, *labels), (0,), contexts)
 
 
-def _listed(
+def _named_statistics(
     names: Sequence[str], labels: Sequence[str], windows_s: Sequence[int], *, has_slates: bool
 ) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
     contexts = _IN_SLATES if has_slates else ("",)
     counted = tuple(CounterKey((name,)) for name in names)
-    inputs = [statistic for of in counted for statistic in _whole(of, labels, windows_s, contexts)]
-    return counted, (*inputs, *_sizes(has_slates=has_slates))
+    inputs = [
+        statistic
+        for of in counted
+        for statistic in _full_statistics(of, labels, windows_s, contexts)
+    ]
+    return counted, (*inputs, *_slate_size_statistics(has_slates=has_slates))
 
 
-def _sizes(*, has_slates: bool) -> Iterator[Statistic]:
+def _slate_size_statistics(*, has_slates: bool) -> Iterator[Statistic]:
     if has_slates:
         yield Statistic(CounterKey(()), "count", VIEW, 0, "size")
 
 
-def _reduced(
+def _reduced_statistics(
     counted: Sequence[CounterKey], labels: Sequence[str], windows_s: Sequence[int]
 ) -> Iterator[Statistic]:
     for of in counted:
-        yield from _inputs(of, "count", (VIEW,), windows_s[-1:])
-        yield from _inputs(of, "rate", labels, windows_s[-2:])
+        yield from _expand_statistics(of, "count", (VIEW,), windows_s[-1:])
+        yield from _expand_statistics(of, "rate", labels, windows_s[-2:])
 
 
-def _in_slates(
+def _slate_statistics(
     roles: SlateRoles, labels: Sequence[str], windows_s: Sequence[int]
 ) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
     day, longest = windows_s[-2:][:1], windows_s[-1:]
     found: list[Statistic] = []
     for item in roles.items:
-        found += _whole(CounterKey((item,)), labels, windows_s, _IN_SLATES)
+        found += _full_statistics(CounterKey((item,)), labels, windows_s, _IN_SLATES)
         for name in roles.shared:
             pair = CounterKey((name, item))
             if name == roles.who:
-                found += _inputs(pair, "count", (VIEW, *labels), longest)
-                found += _inputs(pair, "rate", labels, longest)
-                found += _inputs(pair, "age", ("",))
-                found += _inputs(pair, "since", (VIEW,))
+                found += _expand_statistics(pair, "count", (VIEW, *labels), longest)
+                found += _expand_statistics(pair, "rate", labels, longest)
+                found += _expand_statistics(pair, "age", ("",))
+                found += _expand_statistics(pair, "since", (VIEW,))
             else:
-                found += _inputs(pair, "count", labels, day, _IN_SLATES)
-                found += _inputs(pair, "rate", labels, day, _IN_SLATES)
+                found += _expand_statistics(pair, "count", labels, day, _IN_SLATES)
+                found += _expand_statistics(pair, "rate", labels, day, _IN_SLATES)
     if roles.who is not None:
         who = CounterKey((roles.who,))
-        found += _inputs(who, "rate", labels, windows_s[-2:])
-        found += _inputs(who, "count", (VIEW,), day)
-        found += _inputs(who, "since", (VIEW, *labels))
+        found += _expand_statistics(who, "rate", labels, windows_s[-2:])
+        found += _expand_statistics(who, "count", (VIEW,), day)
+        found += _expand_statistics(who, "since", (VIEW, *labels))
         if roles.items:
             after = CounterKey((roles.who, roles.items[0]), after=True)
-            found += _inputs(after, "count", labels[:1], day, _IN_SLATES)
-            found += _inputs(after, "count", labels[:1], longest, _IN_SLATES)
-            found += _inputs(after, "rate", labels[:1], longest, _IN_SLATES)
-            found += _inputs(after, "count", (VIEW,), longest)
+            found += _expand_statistics(after, "count", labels[:1], day, _IN_SLATES)
+            found += _expand_statistics(after, "count", labels[:1], longest, _IN_SLATES)
+            found += _expand_statistics(after, "rate", labels[:1], longest, _IN_SLATES)
+            found += _expand_statistics(after, "count", (VIEW,), longest)
     counted = tuple(dict.fromkeys(statistic.of for statistic in found))
     # With few windows, some inputs are duplicates.
-    return counted, (*dict.fromkeys(found), *_sizes(has_slates=True))
+    return counted, (*dict.fromkeys(found), *_slate_size_statistics(has_slates=True))

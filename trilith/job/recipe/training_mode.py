@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, TrainingMode
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.delay import delay_of
-from trilith.job.recipe.examples import heads_of
-from trilith.job.recipe.negatives import sampling_of
+from trilith.job.recipe.delay import resolve_delay
+from trilith.job.recipe.examples import model_heads
+from trilith.job.recipe.negatives import resolve_negative_sampling
 from trilith.model.loss import LOGISTIC
 from trilith.model.models.recommender import RecommenderModel
 from trilith.ps.admission import AdmitAll
 from trilith.ps.optimizers import Kalman
 from trilith.worker.grain import trains_per_example
-from trilith.worker.stream.batching import Growth
+from trilith.worker.stream.batching import BatchSizeGrowth
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -44,11 +44,11 @@ _BANDIT_EXAMPLES = 256
 # Each example changes an older model less. So the batches of layers double after 2**10 batches, up to 2**12 examples.
 _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
 # For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (ADR 0102).
-_OF_EXAMPLES = Growth(16, 2)
+_OF_EXAMPLES = BatchSizeGrowth(16, 2)
 _LOCAL_ONLY = "per-example updates need one local shard"
 
 
-def training_mode(
+def decide_training_mode(
     given: RecipeInputs,
     recipe: ModelRecipe,
     features: FeatureSpec,
@@ -58,19 +58,21 @@ def training_mode(
 ) -> TrainingMode:
     """Return the mode of a run on these shards. `is_local` means that the job runs in one process."""
     job, settings, tables = given.job, given.job.settings, shards[0].tables
-    grain = _grain(given, [table.optimizer for table in tables if table.name in features.tables])
+    grain = _decide_grain(
+        given, [table.optimizer for table in tables if table.name in features.tables]
+    )
     per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
     updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
-    growth, first = None, batch_size_of(job, recipe)
-    if not (settings.train.batch_size or heads_of(job)):
+    growth, first = None, initial_batch_size(job, recipe)
+    if not (settings.train.batch_size or model_heads(job)):
         if settings.model.has_layers:
             is_grouped = recipe.slates.value and features.slate_columns
             # Embeddings that train per example stay fresh in a large batch, unless predictions precede it.
-            is_fresh = grain.value == "example" and delay_of(job, given.errors) is None
+            is_fresh = grain.value == "example" and resolve_delay(job, given.errors) is None
             if is_fresh or (settings.statistics and is_grouped):
                 log2 = first.bit_length() - 1
-                growth = Growth(log2 + _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 - log2)
-        elif per_example and _ignores_batches(given, features, tables):
+                growth = BatchSizeGrowth(log2 + _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 - log2)
+        elif per_example and _is_batch_size_invariant(given, features, tables):
             growth = _OF_EXAMPLES
     reason = "the job sets it" if settings.train.batch_size else "the default for this model"
     reason += ", which grows in long streams" if growth else ""
@@ -79,16 +81,16 @@ def training_mode(
     if (wanted := precision.value) != "float32":
         from trilith.model.models import bfloat16
 
-        here = "bfloat16" if bfloat16.is_selected(wanted) else "float32"
+        here = "bfloat16" if bfloat16.is_bfloat16_selected(wanted) else "float32"
         reason = f"bfloat16 on {'AMD ' if wanted == 'auto' else ''}CPUs with AVX-512 BF16"
         precision = Decision(here if is_local else "per worker", reason, precision.key)
     return TrainingMode(updates, size, grain.value, growth, precision)
 
 
-def _grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decision[Grain]:
+def _decide_grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decision[Grain]:
     """Return the grain that suits a model with these row optimizers, wherever its shards are."""
     job = given.job
-    settings, defaults, sampling = job.settings, Defaults(job), sampling_of(job)
+    settings, defaults, sampling = job.settings, Defaults(job), resolve_negative_sampling(job)
     if settings.train.grain:
         return Decision(settings.train.grain, "the job sets it", "train.grain")
     if not defaults.supports_per_example:
@@ -106,12 +108,12 @@ def _grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decision[Gra
         return Decision("batch", "the negatives are weighted", "negatives.correction")
     if given.version == LEGACY_VERSION:
         return Decision("auto", f"{_LOCAL_ONLY} in an older store", "train.grain")
-    if job.document.at(("cluster", "staleness")):
+    if job.document.value_at(("cluster", "staleness")):
         return Decision("auto", f"{_LOCAL_ONLY} with pipelining", "cluster.staleness")
     return Decision("example", "the default for this model", "train.grain")
 
 
-def batch_size_of(job: LoadedJob, recipe: ModelRecipe) -> int:
+def initial_batch_size(job: LoadedJob, recipe: ModelRecipe) -> int:
     """Return the batch size at the start of the stream."""
     settings, defaults = job.settings, Defaults(job)
     train, model = settings.train, settings.model
@@ -130,7 +132,7 @@ def batch_size_of(job: LoadedJob, recipe: ModelRecipe) -> int:
     return _STEP_EXAMPLES if in_steps else _PUSH_EXAMPLES
 
 
-def batch_sizes(train: TrainSection, shards: int) -> Callable[[int], int]:
+def batch_size_schedule(train: TrainSection, shards: int) -> Callable[[int], int]:
     """Return the function that gives the batch size after a number of records."""
     # A running job that gets more shards may stop updating per example.
     if train.growth is None or (
@@ -140,7 +142,7 @@ def batch_sizes(train: TrainSection, shards: int) -> Callable[[int], int]:
     return partial(train.growth.size_at, train.batch_size)
 
 
-def _ignores_batches(
+def _is_batch_size_invariant(
     given: RecipeInputs, features: FeatureSpec, tables: Sequence[TableSpec]
 ) -> bool:
     """Return whether per-example updates make the same predictions at any batch size."""
@@ -149,14 +151,14 @@ def _ignores_batches(
     per_batch = (
         settings.calibration,
         given.base,
-        delay_of(given.job, given.errors),
+        resolve_delay(given.job, given.errors),
         settings.explode,
         settings.train.replay,
         settings.serve.recommend,
     )
     return (
         all(setting is None for setting in per_batch)
-        and not (features.layout.dense_width or features.is_live or features.slate_columns)
+        and not (features.layout.dense_width or features.is_stateful or features.slate_columns)
         # Expiry, eviction and admission use the batch's event time or its random seed.
         and not any(table.expires or table.on_full == "evict" for table in tables)
         and all(

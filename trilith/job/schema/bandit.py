@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from trilith.job.schema.compatibility import require
+from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.features import FidFeatureSection
 from trilith.job.schema.parameters import TableSection
@@ -34,7 +34,7 @@ class _Added(FidFeatureSection):
     of: tuple[str, ...]
     pooling: Pooling
 
-    def feature(self, slot: int = 0, *, is_unscaled: bool = False) -> Cross:
+    def to_feature(self, slot: int = 0, *, is_unscaled: bool = False) -> Cross:
         del is_unscaled
         made = Head if self.kind == Head.kind else Cross
         return made(self.name, self.of, slot, self.pooling, self.table)
@@ -43,10 +43,10 @@ class _Added(FidFeatureSection):
 def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document) -> JobSettings:
     """Return the settings with the bandit as their model, and with its features. Raises JobFileError."""
     errors = ErrorLocations(document)
-    require(document, "bandit")
+    require_compatible(document, "bandit")
     _check_features(settings.features, bandit, errors)
-    roles = _roles(settings.features, bandit)
-    added = list(_added(settings.features, roles))
+    roles = _assign_roles(settings.features, bandit)
+    added = list(_generate_features(settings.features, roles))
     roles |= {feature.name: "head" if feature.table == HEADS else "cross" for feature in added}
     model = replace(
         bandit,
@@ -73,7 +73,7 @@ def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document
     return settings.model_copy(update=changes)
 
 
-def _roles(features: Sequence[FeatureSection], bandit: BanditSection) -> dict[str, Role]:
+def _assign_roles(features: Sequence[FeatureSection], bandit: BanditSection) -> dict[str, Role]:
     stored = (
         feature.name
         for feature in features
@@ -81,7 +81,7 @@ def _roles(features: Sequence[FeatureSection], bandit: BanditSection) -> dict[st
     )
     of_item = {bandit.item, *bandit.attributes, *stored}
 
-    def role(feature: Any) -> Role:
+    def classify_feature(feature: Any) -> Role:
         if feature.kind == Cross.kind:
             return "offset" if of_item.isdisjoint(feature.of) else "cross"
         if feature.name in of_item:
@@ -90,25 +90,29 @@ def _roles(features: Sequence[FeatureSection], bandit: BanditSection) -> dict[st
             return "offset"
         return "history" if feature.kind == "history" else "context"
 
-    return {feature.name: role(feature) for feature in features}
+    return {feature.name: classify_feature(feature) for feature in features}
 
 
-def _added(features: Sequence[FeatureSection], roles: Mapping[str, Role]) -> Iterator[_Added]:
+def _generate_features(
+    features: Sequence[FeatureSection], roles: Mapping[str, Role]
+) -> Iterator[_Added]:
     """Yield a head for the item and for each categorical attribute, and their crosses with the context."""
     if not {"context", "history"} & {*roles.values()}:
         return
     ids = [feature for feature in features if isinstance(feature, FidFeatureSection)]
     given = [{*getattr(feature, "of", ())} for feature in ids]
     for own in (feature for feature in ids if roles[feature.name] in ("item", "attribute")):
-        yield _combined(f"{own.name} head", Head.kind, HEADS, own)
+        yield _combined_feature(f"{own.name} head", Head.kind, HEADS, own)
         for other in (feature for feature in ids if roles[feature.name] == "context"):
             # Two multi-valued features are not crossed. They interact only through the heads.
             are_lists = own.kind == other.kind == "multi_valued"
             if not are_lists and {own.name, other.name} not in given:
-                yield _combined(f"{other.name} x {own.name}", Cross.kind, own.table, other, own)
+                yield _combined_feature(
+                    f"{other.name} x {own.name}", Cross.kind, own.table, other, own
+                )
 
 
-def _combined(name: str, kind: str, table: str, *members: FidFeatureSection) -> _Added:
+def _combined_feature(name: str, kind: str, table: str, *members: FidFeatureSection) -> _Added:
     """Return a feature with the shortest TTL of its members, and the first of their admission rules."""
     return _Added.model_construct(
         name=name,

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def number_columns(job: LoadedJob) -> frozenset[str]:
     """Return the columns that are parsed as numbers for features, labels, weights or computed columns."""
     settings = job.settings
-    features = [section.feature() for section in settings.features]
+    features = [section.to_feature() for section in settings.features]
     numbers = [
         column for feature in features if feature.reads == "number" for column in feature.columns
     ]
@@ -44,7 +44,7 @@ def named_columns(job: LoadedJob) -> frozenset[str]:
     features = [
         name
         for section in settings.features
-        for name in section.feature().columns or (section.name,)
+        for name in section.to_feature().columns or (section.name,)
     ]
     others = (settings.label, *(settings.labels or ()), settings.weight, settings.event_time)
     named = [
@@ -54,7 +54,7 @@ def named_columns(job: LoadedJob) -> frozenset[str]:
     return frozenset([*features, *named, *computed])
 
 
-def logged_position(job: LoadedJob) -> dict[str, float | str]:
+def position_column(job: LoadedJob) -> dict[str, float | str]:
     """Return the position column that the job's servers log, with its `in_requests` value, if a feature has one."""
     if job.settings.serve.impressions is None:
         return {}
@@ -68,7 +68,7 @@ def logged_position(job: LoadedJob) -> dict[str, float | str]:
     }
 
 
-def reject_absent(
+def reject_missing_column(
     job: LoadedJob, column: str, known: Sequence[str], errors: ErrorLocations
 ) -> NoReturn:
     """Raise JobFileError for a column that the data lacks, at the key that refers to it."""
@@ -96,7 +96,7 @@ def reject_absent(
         if column in computed.of:
             key = ("computed", name, "of", column)
     for place, section in enumerate(settings.features):
-        if column in section.feature().columns:
+        if column in section.to_feature().columns:
             key = ("features", place)
     hint = ""
     if isinstance(settings.source, CsvSource | TsvSource) and settings.source.columns is None:

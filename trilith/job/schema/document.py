@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import yaml
 
 from trilith.base.errors import PsError
-from trilith.base.local_path import local_path
-from trilith.base.redaction import HIDDEN, is_almost_a_url, is_secret, redacted_value
+from trilith.base.local_path import resolve_local_path
+from trilith.base.redaction import HIDDEN, is_malformed_credential_url, is_secret_name, redact_value
 from trilith.ingest.errors import JoinSpecError, SourceSpecError
 from trilith.job.errors import JobFileError, JobFileProblem
 from trilith.model.errors import ModelError
@@ -86,18 +86,18 @@ class Document:
     lines: Mapping[KeyPath, int] = field(repr=False)
     written: Mapping[str, str] = field(default_factory=dict, repr=False)
 
-    def line(self, path: KeyPath) -> int | None:
+    def line_number(self, path: KeyPath) -> int | None:
         """Return the line number of a key, or of its nearest ancestor in the file."""
         for end in range(len(path), -1, -1):
             if path[:end] in self.lines:
                 return self.lines[path[:end]]
         return None
 
-    def path(self, text: str) -> Path:
-        """Resolve a path relative to the file's folder. Raises SpecError as local_path() does."""
-        return local_path(text, self.folder)
+    def resolve_path(self, text: str) -> Path:
+        """Resolve a path relative to the file's folder. Raises SpecError as resolve_local_path() does."""
+        return resolve_local_path(text, self.folder)
 
-    def at(self, path: KeyPath) -> Any:
+    def value_at(self, path: KeyPath) -> Any:
         found: Any = self.root
         for key in path:
             try:
@@ -106,7 +106,7 @@ class Document:
                 return None
         return found
 
-    def changed(self, path: KeyPath, value: Any) -> Document:
+    def with_value(self, path: KeyPath, value: Any) -> Document:
         """Return a copy with the value at a key path replaced, creating missing mappings.
 
         A string in the path selects a list item by name. Raises JobFileError if the path is invalid.
@@ -115,7 +115,7 @@ class Document:
         here: Any = root
         at: KeyPath = ()
         for end, key in enumerate(path, start=1):
-            found = self._key_in(here, at, key)
+            found = self._resolve_key(here, at, key)
             at = (*at, found)
             if end == len(path):
                 here[found] = value
@@ -124,7 +124,7 @@ class Document:
             if below is not None and not isinstance(below, dict | list):
                 raise JobFileError(
                     [
-                        self.problem(
+                        self.make_problem(
                             at,
                             f"this value is not a mapping, so it has no key {path[end]}; set it as "
                             "a whole",
@@ -135,7 +135,7 @@ class Document:
             here = here[found]
         return replace(self, root=root)
 
-    def _key_in(self, here: Any, at: KeyPath, key: str | int) -> str | int:
+    def _resolve_key(self, here: Any, at: KeyPath, key: str | int) -> str | int:
         """Return a mapping key unchanged, or convert a list item's name or number to its index."""
         if not isinstance(here, list):
             return key
@@ -145,42 +145,44 @@ class Document:
         if str(key).isdecimal() and int(key) < len(here):
             return int(key)
         known = ", ".join(str(name) for name in names if name is not None)
-        raise JobFileError([self.problem(at, f"this list has no item {key}; allowed: {known}")])
+        raise JobFileError(
+            [self.make_problem(at, f"this list has no item {key}; allowed: {known}")]
+        )
 
-    def dotted(self, path: KeyPath) -> str:
+    def format_path(self, path: KeyPath) -> str:
         """Format a key path such as features[user].ttl, using the names of list items if they have one."""
         text = ""
         for end, key in enumerate(path, start=1):
             if isinstance(key, str):
-                key = redacted_value(key)
+                key = redact_value(key)
                 text += f".{key}" if text else key
                 continue
-            item = self.at(path[:end])
+            item = self.value_at(path[:end])
             name = item.get("name") if isinstance(item, dict) else None
             text += f"[{name if isinstance(name, str) else key}]"
         return text
 
-    def problem(self, path: KeyPath, message: str) -> JobFileProblem:
+    def make_problem(self, path: KeyPath, message: str) -> JobFileProblem:
         for value, written in self.written.items():
             if len(value) >= _LEAST_SECRET:
                 message = message.replace(value, written)
-        return JobFileProblem(self.file, self.line(path), self.dotted(path), message)
+        return JobFileProblem(self.file, self.line_number(path), self.format_path(path), message)
 
-    def shown(self, value: Any, key: str | int = "") -> Any:
+    def redact(self, value: Any, key: str | int = "") -> Any:
         """Return a job file value with secrets redacted, for error messages. `key` is the key that holds it."""
         if value is None or isinstance(value, bool):
             return value
-        if isinstance(key, str) and is_secret(key):
+        if isinstance(key, str) and is_secret_name(key):
             return HIDDEN
         if isinstance(value, dict):
             return {
-                redacted_value(str(name)): self.shown(item, name) for name, item in value.items()
+                redact_value(str(name)): self.redact(item, name) for name, item in value.items()
             }
         if isinstance(value, list | tuple):
-            return [self.shown(item) for item in value]
+            return [self.redact(item) for item in value]
         if str(value) in self.written:
             return self.written[str(value)]
-        return redacted_value(value) if isinstance(value, str) else value
+        return redact_value(value) if isinstance(value, str) else value
 
 
 class ErrorLocations:
@@ -195,11 +197,11 @@ class ErrorLocations:
         try:
             yield
         except _SPEC_ERRORS as error:
-            raise JobFileError([self._document.problem(path, str(error))]) from error
+            raise JobFileError([self._document.make_problem(path, str(error))]) from error
 
     def reject(self, path: KeyPath, message: str) -> NoReturn:
         """Raise JobFileError at a key path. The message should explain what to change."""
-        raise JobFileError([self._document.problem(path, message)])
+        raise JobFileError([self._document.make_problem(path, message)])
 
 
 def read_document(file: Path, environment: Mapping[str, str]) -> Document:
@@ -229,7 +231,7 @@ def parse_document(text: str, file: str, folder: Path, environment: Mapping[str,
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark is not None else None
         what = _ANCHOR.sub(r"\1", ", ".join(filter(None, (error.context, error.problem))))
-        unseen = _unseen(text.splitlines()[: line or 0])
+        unseen = _hidden_whitespace_hint(text.splitlines()[: line or 0])
         raise JobFileError(
             [JobFileProblem(file, line, "", f"is not YAML: {what}{unseen}")]
         ) from error
@@ -242,11 +244,11 @@ def parse_document(text: str, file: str, folder: Path, environment: Mapping[str,
     if not isinstance(node, yaml.MappingNode):
         raise JobFileError([JobFileProblem(file, 1, "", "the file is not a mapping of keys")])
     reader = _Reader(file, environment)
-    root: dict[str, Any] = reader.value(node, ())
+    root: dict[str, Any] = reader.read_value(node, ())
     return Document(file, folder, root, reader.lines, reader.written)
 
 
-def _unseen(lines: Sequence[str]) -> str:
+def _hidden_whitespace_hint(lines: Sequence[str]) -> str:
     """Return a hint if the last two lines have a leading tab or a non-breaking space, else ""."""
     for number, line in reversed(list(enumerate(lines, start=1))[-2:]):
         if line.startswith("\t"):
@@ -256,21 +258,21 @@ def _unseen(lines: Sequence[str]) -> str:
     return ""
 
 
-def variables_of(text: str) -> list[str]:
+def referenced_variables(text: str) -> list[str]:
     """Return the distinct environment variables that a text refers to."""
     return list(dict.fromkeys(match[1] for match in _VARIABLE.finditer(text)))
 
 
-def without_variables(text: str) -> str:
+def escape_variables(text: str) -> str:
     """Escape each ${NAME} in a string, so that variable expansion returns the original string."""
     return text.replace("${", "${LITERAL_DOLLAR:-$}{")
 
 
 def url_or_path(text: str, folder: Path) -> str:
     """Return a URL unchanged, or resolve a path relative to the folder. Raises SpecError."""
-    if "://" in text or text.startswith("memory:") or is_almost_a_url(text):
+    if "://" in text or text.startswith("memory:") or is_malformed_credential_url(text):
         return text
-    return str(local_path(text, folder))
+    return str(resolve_local_path(text, folder))
 
 
 class _Loader(yaml.SafeLoader):
@@ -298,47 +300,47 @@ class _Reader:
         self._expansion = 0
         self._file = file
         self._environment = environment
-        self._open: list[yaml.Node] = []
+        self._open_nodes: list[yaml.Node] = []
 
-    def value(self, node: yaml.Node, path: KeyPath) -> Any:
+    def read_value(self, node: yaml.Node, path: KeyPath) -> Any:
         self.lines.setdefault(path, node.start_mark.line + 1)
-        self._expand(node, path, _VALUE_SIZE)
+        self._count_expansion(node, path, _VALUE_SIZE)
         if isinstance(node, yaml.ScalarNode):
-            return self._scalar(node, path)
-        if any(node is outer for outer in self._open):
+            return self._read_scalar(node, path)
+        if any(node is outer for outer in self._open_nodes):
             self._reject(node, path, "this YAML alias refers to itself")
-        self._open.append(node)
+        self._open_nodes.append(node)
         try:
             if isinstance(node, yaml.SequenceNode):
-                return [self.value(item, (*path, i)) for i, item in enumerate(node.value)]
+                return [self.read_value(item, (*path, i)) for i, item in enumerate(node.value)]
             if isinstance(node, yaml.MappingNode):
-                return self._mapping(node, path)
+                return self._read_mapping(node, path)
         finally:
-            self._open.pop()
+            self._open_nodes.pop()
         return self._reject(node, path, f"job files do not support the YAML type {node.tag}")
 
-    def _mapping(self, node: yaml.MappingNode, path: KeyPath) -> dict[str, Any]:
+    def _read_mapping(self, node: yaml.MappingNode, path: KeyPath) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for key_node, value_node in node.value:
             key = key_node.value
             if not isinstance(key_node, yaml.ScalarNode) or not isinstance(key, str):
                 self._reject(key_node, path, "this mapping has a key that is not a plain name")
-            self._check_text(key, key_node, path)
+            self._check_encodable(key, key_node, path)
             here = (*path, key)
             if key in found:
                 self._reject(key_node, here, "this key is given twice; keep one of them")
             self.lines[here] = key_node.start_mark.line + 1
-            found[key] = self.value(value_node, here)
+            found[key] = self.read_value(value_node, here)
         return found
 
-    def _scalar(self, node: yaml.ScalarNode, path: KeyPath) -> str | int | float | bool | None:
+    def _read_scalar(self, node: yaml.ScalarNode, path: KeyPath) -> str | int | float | bool | None:
         text: str = node.value
         if "${" in text:
-            text = _VARIABLE.sub(lambda match: self._variable(match, node, path), text)
+            text = _VARIABLE.sub(lambda match: self._substitute_variable(match, node, path), text)
             if text != node.value:
                 self.written[text] = _VARIABLE.sub(r"${\1}", node.value)
-        self._check_text(text, node, path)
-        self._expand(node, path, len(text))
+        self._check_encodable(text, node, path)
+        self._count_expansion(node, path, len(text))
         if node.style is not None:  # quoted or block scalar
             return text
         if text in _CONSTANTS:
@@ -355,7 +357,7 @@ class _Reader:
             )
         return int(text) if is_integer else float(text)
 
-    def _check_text(self, text: str, node: yaml.Node, path: KeyPath) -> None:
+    def _check_encodable(self, text: str, node: yaml.Node, path: KeyPath) -> None:
         """Reject strings that cannot be encoded as UTF-8, such as "\\ud83d"."""
         try:
             text.encode()
@@ -364,7 +366,7 @@ class _Reader:
                 node, path, "this string contains an unpaired surrogate or bytes that are not UTF-8"
             )
 
-    def _expand(self, node: yaml.Node, path: KeyPath, size: int) -> None:
+    def _count_expansion(self, node: yaml.Node, path: KeyPath, size: int) -> None:
         self._expansion += size
         if self._expansion > _LARGEST_EXPANSION:
             self._reject(
@@ -374,7 +376,7 @@ class _Reader:
                 "(&, *) and variables",
             )
 
-    def _variable(self, match: re.Match[str], node: yaml.Node, path: KeyPath) -> str:
+    def _substitute_variable(self, match: re.Match[str], node: yaml.Node, path: KeyPath) -> str:
         name, default = match[1], match[2]
         # As in a shell, the default also replaces an empty variable.
         found = self._environment.get(name) or default
@@ -388,5 +390,5 @@ class _Reader:
         return found
 
     def _reject(self, node: yaml.Node, path: KeyPath, message: str) -> NoReturn:
-        key = redacted_value(".".join(map(str, path)))
+        key = redact_value(".".join(map(str, path)))
         raise JobFileError([JobFileProblem(self._file, node.start_mark.line + 1, key, message)])

@@ -23,7 +23,7 @@ class UniqueSection(PydanticSection):
     )
 
 
-def _named(value: object) -> object:
+def _expand_shorthand(value: object) -> object:
     return {"column": value} if isinstance(value, str) else value
 
 
@@ -38,7 +38,7 @@ class EventSource(PydanticSection):
     )
     unique: Annotated[
         UniqueSection | None,
-        BeforeValidator(_named, json_schema_input_type=UniqueSection | Text | None),
+        BeforeValidator(_expand_shorthand, json_schema_input_type=UniqueSection | Text | None),
     ] = key(
         "Column that identifies an event, or a mapping with a column and a window. Duplicates are "
         "skipped and counted as repeated. If null, records are not deduplicated.",

@@ -68,17 +68,19 @@ class FeatureSection(PydanticSection):
     if TYPE_CHECKING:
         kind: str
 
-    def feature(self, slot: int = 0, *, is_unscaled: bool = False) -> Feature:
+    def to_feature(self, slot: int = 0, *, is_unscaled: bool = False) -> Feature:
         """Build the feature from this section. Set `is_unscaled` if the model was trained on raw values."""
         made = KINDS[self.kind]
         given = {
-            name: getattr(self, name) for name in _settings(made) if name in type(self).model_fields
+            name: getattr(self, name)
+            for name in _fields_by_name(made)
+            if name in type(self).model_fields
         }
         if "column" in given:
             given["column"] = given["column"] or self.name
         if "slot" in given:
             given["slot"] = slot
-        return made.of_job(given, is_unscaled=is_unscaled)
+        return made.from_settings(given, is_unscaled=is_unscaled)
 
 
 class FidFeatureSection(FeatureSection):
@@ -132,16 +134,16 @@ class ComputedSection:
     )
 
 
-def _settings(feature: type[Feature]) -> dict[str, Any]:
+def _fields_by_name(feature: type[Feature]) -> dict[str, Any]:
     made: Any = feature
     return {field.name: field for field in fields(made)}
 
 
-def section_of(feature: type[Feature]) -> type[FeatureSection]:
+def make_feature_section(feature: type[Feature]) -> type[FeatureSection]:
     """Generate the job file section for a feature class from its settings."""
     hints = get_type_hints(feature, include_extras=True)
     keys: dict[str, Any] = {"kind": (Literal[feature.kind], ...)}
-    for name, setting in _settings(feature).items():
+    for name, setting in _fields_by_name(feature).items():
         if name == "column":
             keys[name] = (str | None, _column_key())
             keys["in_requests"] = (_Number | Text | None, _in_requests_key())
@@ -159,7 +161,7 @@ def section_of(feature: type[Feature]) -> type[FeatureSection]:
     )
 
 
-_SECTIONS = [section_of(feature) for feature in KINDS.values()]
+_SECTIONS = [make_feature_section(feature) for feature in KINDS.values()]
 # Pickle looks up these generated classes by name.
 globals().update({section.__name__: section for section in _SECTIONS})
 if TYPE_CHECKING:

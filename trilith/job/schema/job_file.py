@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 from pydantic import ValidationError
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
-from trilith.base.section import as_written
+from trilith.base.section import section_to_dict
 from trilith.job.errors import JobFileError
 from trilith.job.schema.document import Document, parse_document, read_document
-from trilith.job.schema.problems import problems_of
+from trilith.job.schema.problems import validation_problems
 from trilith.job.schema.settings import JobSettings
 
 if TYPE_CHECKING:
@@ -62,13 +62,13 @@ def load_job(
 ) -> LoadedJob:
     """Read and validate a job file. Raises JobFileError.
 
-    `environment` defaults to os.environ. `changes` sets values by key path (see Document.changed).
+    `environment` defaults to os.environ. `changes` sets values by key path (see Document.with_value).
     """
-    known = _environment(environment)
+    known = _environment_or_default(environment)
     document = read_document(Path(path), known)
     for place, value in (changes or {}).items():
-        document = document.changed(place, value)
-    return checked_job(document, known)
+        document = document.with_value(place, value)
+    return validate_job(document, known)
 
 
 def parse_job(
@@ -80,8 +80,8 @@ def parse_job(
 ) -> LoadedJob:
     """Parse and validate the text of a job file, with paths relative to `folder`. See load_job()."""
     where = Path.cwd() if folder is None else folder
-    known = _environment(environment)
-    return checked_job(parse_document(text, file, where, known), known)
+    known = _environment_or_default(environment)
+    return validate_job(parse_document(text, file, where, known), known)
 
 
 @cache
@@ -93,18 +93,18 @@ class _InOrder(GenerateJsonSchema):
     """A schema generator that keeps keys in declaration order and uses their job file names."""
 
     def encode_default(self, dft: object) -> object:
-        return super().encode_default(as_written(dft))
+        return super().encode_default(section_to_dict(dft))
 
     def sort(self, value: JsonSchemaValue, parent_key: str | None = None) -> JsonSchemaValue:
         del parent_key
         return value
 
 
-def _environment(given: Mapping[str, str] | None) -> Mapping[str, str]:
+def _environment_or_default(given: Mapping[str, str] | None) -> Mapping[str, str]:
     return os.environ if given is None else given
 
 
-def checked_job(document: Document, environment: Mapping[str, str]) -> LoadedJob:
+def validate_job(document: Document, environment: Mapping[str, str]) -> LoadedJob:
     document = _with_ranges_expanded(document)
     root = document.root
     if root.get("bandit") is not None:
@@ -113,7 +113,7 @@ def checked_job(document: Document, environment: Mapping[str, str]) -> LoadedJob
         # Validate as JSON, where strict mode distinguishes strings from numbers but accepts lists for tuples.
         settings = JobSettings.model_validate_json(json.dumps(root), strict=True)
     except ValidationError as error:
-        raise JobFileError(problems_of(document, error, job_schema())) from error
+        raise JobFileError(validation_problems(document, error, job_schema())) from error
     if settings.bandit is not None:
         from trilith.job.schema.bandit import with_bandit
 
@@ -121,7 +121,7 @@ def checked_job(document: Document, environment: Mapping[str, str]) -> LoadedJob
     return LoadedJob(settings, document, environment)
 
 
-def without_ranges(name: str) -> str:
+def escape_ranges(name: str) -> str:
     """Return a feature name for a column, in which a range such as {1..3} has become 1_3 and is not expanded."""
     return _RANGE.sub(r"\1_\2", name)
 
@@ -136,7 +136,7 @@ def _with_ranges_expanded(document: Document) -> Document:
     if not isinstance(entries, list):
         return document
     lines = {path: line for path, line in document.lines.items() if path[:1] != (_FEATURES,)}
-    lines[(_FEATURES,)] = document.line((_FEATURES,)) or 1
+    lines[(_FEATURES,)] = document.line_number((_FEATURES,)) or 1
     lines_of: dict[str | int, dict[KeyPath, int]] = {}
     for path, line in document.lines.items():
         if path[:1] == (_FEATURES,) and len(path) > 1:
@@ -144,17 +144,17 @@ def _with_ranges_expanded(document: Document) -> Document:
     features: list[Any] = []
     for place, entry in enumerate(entries):
         old: KeyPath = (_FEATURES, place)
-        for expanded in _expanded(document, old, entry):
+        for expanded in _expand_feature_entry(document, old, entry):
             if len(features) == _MOST_FEATURES:
                 message = f"is feature {_MOST_FEATURES + 1:,}; a job has at most {_MOST_FEATURES:,}"
-                raise JobFileError([document.problem(old, message)])
+                raise JobFileError([document.make_problem(old, message)])
             new: KeyPath = (_FEATURES, len(features))
             lines |= {(*new, *path): line for path, line in lines_of.get(place, {}).items()}
             features.append(expanded)
     return replace(document, root={**document.root, _FEATURES: features}, lines=lines)
 
 
-def _expanded(document: Document, path: KeyPath, entry: Any) -> list[Any]:
+def _expand_feature_entry(document: Document, path: KeyPath, entry: Any) -> list[Any]:
     name = entry.get("name") if isinstance(entry, dict) else None
     found = _RANGE.search(name) if isinstance(name, str) else None
     if found is None:
@@ -165,20 +165,20 @@ def _expanded(document: Document, path: KeyPath, entry: Any) -> list[Any]:
             f"found the range {found[0]}; it must be ascending and cover at most {_LONGEST_RANGE:,} "
             "numbers"
         )
-        raise JobFileError([document.problem((*path, "name"), message)])
+        raise JobFileError([document.make_problem((*path, "name"), message)])
     for key, value in entry.items():
         others = set(_RANGE.findall(str(value))) - {found.groups()}
         if others:
             message = f"found a range that differs from {found[0]} in the feature's name; use the same one"
-            raise JobFileError([document.problem((*path, key), message)])
-    return [_replaced(entry, found[0], str(number)) for number in range(first, last + 1)]
+            raise JobFileError([document.make_problem((*path, key), message)])
+    return [_substitute_range(entry, found[0], str(number)) for number in range(first, last + 1)]
 
 
-def _replaced(value: Any, range_text: str, number: str) -> Any:
+def _substitute_range(value: Any, range_text: str, number: str) -> Any:
     if isinstance(value, str):
         return value.replace(range_text, number)
     if isinstance(value, list):
-        return [_replaced(item, range_text, number) for item in value]
+        return [_substitute_range(item, range_text, number) for item in value]
     if isinstance(value, dict):
-        return {key: _replaced(item, range_text, number) for key, item in value.items()}
+        return {key: _substitute_range(item, range_text, number) for key, item in value.items()}
     return value

@@ -71,7 +71,7 @@ class ResourcesSection:
         default_factory=dict,
     )
 
-    def bundle(self) -> dict[str, float]:
+    def to_ray_bundle(self) -> dict[str, float]:
         """Return the resources as a Ray placement bundle."""
         found = {"CPU": self.num_cpus, "memory": float(self.memory_bytes or 0), **self.custom}
         return {name: amount for name, amount in found.items() if amount > 0}

@@ -6,7 +6,7 @@ import difflib
 import json
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.redaction import is_secret
+from trilith.base.redaction import is_secret_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -28,7 +28,7 @@ _WHOLE_MESSAGE = "whole_message"
 _OF_WHOLE = ("too_short", "dict_type", "tuple_type", "list_type")
 
 
-def problems_of(
+def validation_problems(
     document: Document, error: ValidationError, schema: Mapping[str, Any]
 ) -> list[JobFileProblem]:
     """Return one JobFileProblem per error, in file order. `schema` is the JSON schema of job files.
@@ -37,53 +37,56 @@ def problems_of(
     features is reported once.
     """
     errors = error.errors()
-    paths = [_path_in(document, detail["loc"], keep_last=False) for detail in errors]
+    paths = [_to_path(document, detail["loc"], keep_last=False) for detail in errors]
     found: dict[tuple[object, ...], JobFileProblem] = {}
     for detail, path in zip(errors, paths, strict=True):
-        if detail["type"] in _OF_WHOLE and any(_is_within(path, other) for other in paths):
+        if detail["type"] in _OF_WHOLE and any(_is_parent_path(path, other) for other in paths):
             continue
-        problem = _problem_of(document, detail, _Schema(schema))
+        problem = _to_problem(document, detail, _Schema(schema))
         identity = (problem.line, problem.key.rpartition(".")[2], problem.message)
         found.setdefault(identity, problem)
     return sorted(found.values(), key=lambda problem: problem.line or 0)
 
 
-def _is_within(outer: KeyPath, inner: KeyPath) -> bool:
+def _is_parent_path(outer: KeyPath, inner: KeyPath) -> bool:
     return len(inner) > len(outer) and inner[: len(outer)] == outer
 
 
-def _problem_of(document: Document, error: ErrorDetails, schema: _Schema) -> JobFileProblem:
+def _to_problem(document: Document, error: ErrorDetails, schema: _Schema) -> JobFileProblem:
     kind, context = error["type"], error.get("ctx", {})
-    path = _path_in(document, error["loc"], keep_last=kind in (_NOT_THERE, *_UNKNOWN_KEY))
+    path = _to_path(document, error["loc"], keep_last=kind in (_NOT_THERE, *_UNKNOWN_KEY))
     # Below a secret key, any name or value may be a misplaced secret.
-    secret = next((key for key in path[:-1] if isinstance(key, str) and is_secret(key)), None)
-    found = found_text(document.shown(error["input"], secret or (path[-1] if path else "")))
+    secret = next((key for key in path[:-1] if isinstance(key, str) and is_secret_name(key)), None)
+    found = format_found(document.redact(error["input"], secret or (path[-1] if path else "")))
     if kind == _NOT_THERE:
-        return document.problem(path, _with_note("is missing", schema.record(document, path)))
+        return document.make_problem(
+            path, _with_note("is missing", schema.missing_key_hint(document, path))
+        )
     if kind in _UNKNOWN_KEY:
         known = schema.keys(document, path[:-1])
         if secret is not None:
-            return document.problem(path[:-1], f"has an unknown key; {_allowed(known)}")
-        return document.problem(
-            path, f"unknown key{did_you_mean(str(path[-1]), known)}; " + _allowed(known)
+            return document.make_problem(path[:-1], f"has an unknown key; {_format_allowed(known)}")
+        return document.make_problem(
+            path, f"unknown key{did_you_mean(str(path[-1]), known)}; " + _format_allowed(known)
         )
     if kind in (_NO_TAG, _WRONG_TAG):
         key = str(context["discriminator"]).strip("'")
         tags = schema.tags(document, path)
         if kind == _NO_TAG:
-            return document.problem((*path, key), f"is missing; {_allowed(tags)}")
-        tag = str(document.shown(context["tag"]))
-        return document.problem(
-            (*path, key), f"found {found_text(tag)}{did_you_mean(tag, tags)}; {_allowed(tags)}"
+            return document.make_problem((*path, key), f"is missing; {_format_allowed(tags)}")
+        tag = str(document.redact(context["tag"]))
+        return document.make_problem(
+            (*path, key),
+            f"found {format_found(tag)}{did_you_mean(tag, tags)}; {_format_allowed(tags)}",
         )
     if kind == _WHOLE_MESSAGE:
         wrong_key = context.get("key")
         at = path if wrong_key is None else (*path, wrong_key)
-        return document.problem(at, error["msg"])
-    wanted = _plainly(error["msg"])
+        return document.make_problem(at, error["msg"])
+    wanted = _reword_message(error["msg"])
     if error["input"] is None:
-        return document.problem(path, f"has no value; {wanted.removesuffix(_QUOTED)}")
-    return document.problem(path, f"found {found}; {wanted}")
+        return document.make_problem(path, f"has no value; {wanted.removesuffix(_QUOTED)}")
+    return document.make_problem(path, f"found {found}; {wanted}")
 
 
 _QUOTED = "; put it in quotes"
@@ -101,13 +104,13 @@ _WORDING = (
 )
 
 
-def _plainly(message: str) -> str:
+def _reword_message(message: str) -> str:
     for theirs, ours in _WORDING:
         message = message.replace(theirs, ours)
     return message
 
 
-def found_text(value: object) -> str:
+def format_found(value: object) -> str:
     text = json.dumps(value, ensure_ascii=False, default=str)
     return text if len(text) <= _LONGEST_FOUND else text[: _LONGEST_FOUND - 1] + "…"
 
@@ -125,7 +128,7 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     return f", did you mean {found if found == found.strip() else repr(found)}?"
 
 
-def _allowed(words: Iterable[str]) -> str:
+def _format_allowed(words: Iterable[str]) -> str:
     return f"allowed: {', '.join(words)}"
 
 
@@ -138,11 +141,11 @@ def _with_note(message: str, note: str) -> str:
     return f"{message}; {note}" if note else message
 
 
-def _path_in(document: Document, location: tuple[int | str, ...], *, keep_last: bool) -> KeyPath:
+def _to_path(document: Document, location: tuple[int | str, ...], *, keep_last: bool) -> KeyPath:
     """Convert a pydantic error location to a key path, dropping the names of union members."""
     path: KeyPath = ()
     for place, key in enumerate(location):
-        here = document.at(path)
+        here = document.value_at(path)
         known = key in here if isinstance(here, dict) else isinstance(key, int)
         if known or (keep_last and place == len(location) - 1):
             path = (*path, key)
@@ -153,46 +156,59 @@ class _Schema:
     """Looks up the JSON schema for a key path in a document."""
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
-        self._whole = schema
+        self._root_schema = schema
 
     def keys(self, document: Document, path: KeyPath) -> list[str]:
-        for option in self._options(self._at(document, path)):
+        for option in self._variants(self._schema_at(document, path)):
             if "properties" in option:
                 return [*option["properties"]]
         return []
 
     def tags(self, document: Document, path: KeyPath) -> list[str]:
-        mapping = self._at(document, path, choose=False).get("discriminator", {}).get("mapping", {})
+        mapping = (
+            self._schema_at(document, path, choose=False)
+            .get("discriminator", {})
+            .get("mapping", {})
+        )
         return [*mapping]
 
-    def record(self, document: Document, path: KeyPath) -> str:
+    def missing_key_hint(self, document: Document, path: KeyPath) -> str:
         """Return a hint for a missing key: its allowed values, or its description and an example."""
-        from trilith.job.schema.reference import written
+        from trilith.job.schema.reference import format_value
 
-        schema = self._at(document, path, choose=False)
-        for option in self._options(schema):
+        schema = self._schema_at(document, path, choose=False)
+        for option in self._variants(schema):
             if "enum" in option:
-                return _allowed(map(str, option["enum"]))
+                return _format_allowed(map(str, option["enum"]))
             if "discriminator" in option:
                 key = option["discriminator"]["propertyName"]
                 return f"a mapping with {key}: {' | '.join(option['discriminator']['mapping'])}"
             if "description" in option:
                 meaning = _first_sentence(option["description"])
                 example = [
-                    f"{path[-1]}: {written(example)}" for example in option.get("examples", ())[:1]
+                    f"{path[-1]}: {format_value(example)}"
+                    for example in option.get("examples", ())[:1]
                 ]
                 return ". For instance ".join([meaning, *example])
-        kinds = [option["type"] for option in self._options(schema) if "type" in option]
+        kinds = [option["type"] for option in self._variants(schema) if "type" in option]
         return f"give it as {' or '.join(kinds)}" if kinds else ""
 
-    def _at(self, document: Document, path: KeyPath, *, choose: bool = True) -> dict[str, Any]:
-        schema: dict[str, Any] = dict(self._whole)
+    def _schema_at(
+        self, document: Document, path: KeyPath, *, choose: bool = True
+    ) -> dict[str, Any]:
+        schema: dict[str, Any] = dict(self._root_schema)
         for end, key in enumerate(path):
-            schema = self._below(self._chosen(schema, document.at(path[:end])), key)
-        return self._chosen(schema, document.at(path)) if choose else self._resolved(schema)
+            schema = self._child_schema(
+                self._select_variant(schema, document.value_at(path[:end])), key
+            )
+        return (
+            self._select_variant(schema, document.value_at(path))
+            if choose
+            else self._resolve_ref(schema)
+        )
 
-    def _below(self, schema: dict[str, Any], key: str | int) -> dict[str, Any]:
-        for option in self._options(schema):
+    def _child_schema(self, schema: dict[str, Any], key: str | int) -> dict[str, Any]:
+        for option in self._variants(schema):
             if isinstance(key, str):
                 below = option.get("properties", {}).get(key) or option.get("additionalProperties")
             else:
@@ -201,22 +217,22 @@ class _Schema:
                 return below
         return {}
 
-    def _chosen(self, schema: dict[str, Any], value: Any) -> dict[str, Any]:
-        schema = self._resolved(schema)
+    def _select_variant(self, schema: dict[str, Any], value: Any) -> dict[str, Any]:
+        schema = self._resolve_ref(schema)
         discriminator = schema.get("discriminator")
         if discriminator is None or not isinstance(value, dict):
             return schema
         tag = value.get(discriminator["propertyName"])
         reference = discriminator["mapping"].get(tag) if isinstance(tag, str) else None
-        return self._resolved({"$ref": reference}) if reference else schema
+        return self._resolve_ref({"$ref": reference}) if reference else schema
 
-    def _options(self, schema: dict[str, Any]) -> list[dict[str, Any]]:
-        schema = self._resolved(schema)
-        return [schema, *(self._resolved(option) for option in schema.get("anyOf", ()))]
+    def _variants(self, schema: dict[str, Any]) -> list[dict[str, Any]]:
+        schema = self._resolve_ref(schema)
+        return [schema, *(self._resolve_ref(option) for option in schema.get("anyOf", ()))]
 
-    def _resolved(self, schema: dict[str, Any]) -> dict[str, Any]:
+    def _resolve_ref(self, schema: dict[str, Any]) -> dict[str, Any]:
         reference = schema.get("$ref")
         if reference is None:
             return schema
-        target: dict[str, Any] = self._whole["$defs"][reference.rpartition("/")[2]]
+        target: dict[str, Any] = self._root_schema["$defs"][reference.rpartition("/")[2]]
         return {**target, **{key: value for key, value in schema.items() if key != "$ref"}}

@@ -58,7 +58,7 @@ class ReferenceSection:
     keys: Mapping[tuple[str, ...], tuple[ReferenceKey, ...]]
 
 
-def reference(schema: Mapping[str, Any]) -> list[ReferenceSection]:
+def build_reference(schema: Mapping[str, Any]) -> list[ReferenceSection]:
     """Return all sections of job_schema(), top down. A reused section is listed at its first path only."""
     walk = _Walk(schema)
     walk.visit("", schema, "")
@@ -75,7 +75,7 @@ class _Walk:
 
     def visit(self, place: str, schema: Mapping[str, Any], description: str) -> None:
         """Document the section at a path, and then its nested sections."""
-        options = self._sections(schema)
+        options = self._nested_sections(schema)
         tag = next(
             (key for key, member in options[0]["properties"].items() if "const" in member), None
         )
@@ -85,7 +85,9 @@ class _Walk:
             place,
             description,
             tag,
-            {} if tag is None else {_kind(option, tag): _summary(option) for option in options},
+            {}
+            if tag is None
+            else {_tag_value(option, tag): _first_paragraph(option) for option in options},
             {},
         )
         self.parts.append(part)
@@ -95,8 +97,10 @@ class _Walk:
             for name, member in option["properties"].items():
                 if name == tag:
                     continue
-                key = self._key(place, name, member, option)
-                kinds_of.setdefault(key, []).extend([] if tag is None else [_kind(option, tag)])
+                key = self._document_key(place, name, member, option)
+                kinds_of.setdefault(key, []).extend(
+                    [] if tag is None else [_tag_value(option, tag)]
+                )
                 if key.keys_at is not None and key.keys_at not in {
                     part.place for part in self.parts
                 }:
@@ -108,42 +112,42 @@ class _Walk:
         for where, (member, of_key) in within.items():
             self.visit(where, member, of_key)
 
-    def _key(
+    def _document_key(
         self, place: str, name: str, schema: Mapping[str, Any], section: Mapping[str, Any]
     ) -> ReferenceKey:
-        options = self._options(schema)
+        options = self._variants(schema)
         required = name in section.get("required", ())
         # The implicit default of an optional section or list.
         nothing: Any = [] if {option.get("type") for option in options} == {"array"} else {}
         return ReferenceKey(
             name,
-            _either(word for option in options for word in self._words(option)),
-            None if required else self._default(schema.get("default", nothing), options),
+            _join_with_or(word for option in options for word in self._type_words(option)),
+            None if required else self._format_default(schema.get("default", nothing), options),
             schema.get("description", ""),
-            written(schema.get("examples", [None])[0]),
-            self._place_of(f"{place}.{name}".strip("."), schema),
+            format_value(schema.get("examples", [None])[0]),
+            self._section_path(f"{place}.{name}".strip("."), schema),
         )
 
-    def _place_of(self, place: str, schema: Mapping[str, Any]) -> str | None:
+    def _section_path(self, place: str, schema: Mapping[str, Any]) -> str | None:
         """Return the key path under which a nested section is documented. Identical sections share one path."""
-        sections = self._sections(schema)
+        sections = self._nested_sections(schema)
         if not sections:
             return None
         kinds = [
-            option.get("type") for option in self._options(schema) if "properties" not in option
+            option.get("type") for option in self._variants(schema) if "properties" not in option
         ]
         end = "[NAME]" if "array" in kinds else ".NAME" if "object" in kinds else ""
         return self._places.setdefault(json.dumps(sections, sort_keys=True), place + end)
 
-    def _default(self, value: Any, options: Sequence[Mapping[str, Any]]) -> str:
+    def _format_default(self, value: Any, options: Sequence[Mapping[str, Any]]) -> str:
         """Format a default value in job file syntax, such as 1h instead of 3600.0."""
-        types = {word for option in options for word in self._words(option)}
+        types = {word for option in options for word in self._type_words(option)}
         if isinstance(value, dict):
             known: Mapping[str, Any] = next(
                 (option["properties"] for option in options if "properties" in option), {}
             )
             entries = (
-                f"{key}: {self._default(item, self._options(known[key]))}"
+                f"{key}: {self._format_default(item, self._variants(known[key]))}"
                 for key, item in value.items()
                 if item != known[key].get("default", item)
             )
@@ -152,45 +156,45 @@ class _Walk:
             return format_duration(value)
         if value is not None and "size" in types:
             return format_size(value)
-        return written(value)
+        return format_value(value)
 
-    def _words(self, schema: Mapping[str, Any]) -> list[str]:
-        return [*map(str, schema["enum"])] if "enum" in schema else [self._type(schema)]
+    def _type_words(self, schema: Mapping[str, Any]) -> list[str]:
+        return [*map(str, schema["enum"])] if "enum" in schema else [self._describe_type(schema)]
 
-    def _type(self, schema: Mapping[str, Any]) -> str:
+    def _describe_type(self, schema: Mapping[str, Any]) -> str:
         kind = schema.get("type")
         if schema.get("pattern") in _PATTERNS:
             return _PATTERNS[schema["pattern"]]
         if kind == "object":
             return "mapping"
         if kind != "array":
-            return _TYPES[str(kind)] + _bounds(schema)
-        items = {_TYPES.get(str(item.get("type"))) for item in self._options(schema["items"])}
+            return _TYPES[str(kind)] + _describe_bounds(schema)
+        items = {_TYPES.get(str(item.get("type"))) for item in self._variants(schema["items"])}
         return f"list of {items.pop()}s" if len(items) == 1 and None not in items else "list"
 
-    def _sections(self, schema: Mapping[str, Any]) -> list[dict[str, Any]]:
+    def _nested_sections(self, schema: Mapping[str, Any]) -> list[dict[str, Any]]:
         found = []
-        for option in self._options(schema):
+        for option in self._variants(schema):
             if "properties" in option:
                 found.append(option)
             for inner in (option.get("items"), option.get("additionalProperties")):
-                found += self._sections(inner) if isinstance(inner, dict) else []
+                found += self._nested_sections(inner) if isinstance(inner, dict) else []
         return found
 
-    def _options(self, schema: Mapping[str, Any]) -> list[dict[str, Any]]:
+    def _variants(self, schema: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Return the alternatives (anyOf or oneOf) of a JSON schema, with references resolved."""
         reference = schema.get("$ref")
         if reference is not None:
-            return self._options(self._definitions[reference.rpartition("/")[2]])
+            return self._variants(self._definitions[reference.rpartition("/")[2]])
         several = schema.get("anyOf") or schema.get("oneOf")
         if several is None:
             return [dict(schema)]
         if several[0].get("pattern") in _PATTERNS:
             return [several[0]]
-        return [found for branch in several for found in self._options(branch)]
+        return [found for branch in several for found in self._variants(branch)]
 
 
-def written(value: Any) -> str:
+def format_value(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:g}"
     text = yaml.safe_dump(
@@ -199,20 +203,20 @@ def written(value: Any) -> str:
     return text.removesuffix("\n").removesuffix("\n...")
 
 
-def _either(words: Iterable[str]) -> str:
+def _join_with_or(words: Iterable[str]) -> str:
     *others, last = dict.fromkeys(words)
     return f"{', '.join(others)} or {last}" if others else last
 
 
-def _kind(option: Mapping[str, Any], tag: str) -> str:
+def _tag_value(option: Mapping[str, Any], tag: str) -> str:
     return str(option["properties"][tag]["const"])
 
 
-def _summary(option: Mapping[str, Any]) -> str:
+def _first_paragraph(option: Mapping[str, Any]) -> str:
     return " ".join(option.get("description", "").partition("\n\n")[0].split())
 
 
-def _bounds(schema: Mapping[str, Any]) -> str:
+def _describe_bounds(schema: Mapping[str, Any]) -> str:
     least = schema.get("minimum", schema.get("exclusiveMinimum"))
     most = schema.get("maximum", schema.get("exclusiveMaximum"))
     if least is None or least < -_LARGEST_BOUND:

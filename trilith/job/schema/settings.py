@@ -35,7 +35,7 @@ from trilith.serving.config import ServingConfig
 from trilith.worker.guard.settings import GuardSection
 
 
-def _no_off(value: object) -> object:
+def _off_to_none(value: object) -> object:
     return None if value == "off" or value is False else value
 
 
@@ -127,13 +127,15 @@ class JobSettings(PydanticSection):
         {"windows": ["1h", "1d"]},
         default=None,
     )
-    pairs: Annotated[Literal["auto", "off"] | PairsSection | None, AfterValidator(_no_off)] = key(
-        "Label counts of features and their pairs, from which a regression corrects the model. They need no "
-        "event time. Give `auto` or a mapping. null or off disables them.",
-        "auto",
-        {"max_rows": 20_000_000},
-        "off",
-        default=None,
+    pairs: Annotated[Literal["auto", "off"] | PairsSection | None, AfterValidator(_off_to_none)] = (
+        key(
+            "Label counts of features and their pairs, from which a regression corrects the model. They need no "
+            "event time. Give `auto` or a mapping. null or off disables them.",
+            "auto",
+            {"max_rows": 20_000_000},
+            "off",
+            default=None,
+        )
     )
     missing: tuple[str, ...] | None = key(
         "Strings that mean a missing value, in any column. If null, common ones such as null and NaN "
@@ -187,13 +189,13 @@ class JobSettings(PydanticSection):
         {"store": "runs/clicks-monday/store"},
         default=None,
     )
-    admin: Annotated[AdminSection | None, BeforeValidator(_no_off)] = key(
+    admin: Annotated[AdminSection | None, BeforeValidator(_off_to_none)] = key(
         "Admin service that `ps-admin` connects to. null or off disables it.",
         "off",
         {"listen": "127.0.0.1:8600"},
         default=AdminSection(),
     )
-    status_page: Annotated[StatusPageSection | None, BeforeValidator(_no_off)] = key(
+    status_page: Annotated[StatusPageSection | None, BeforeValidator(_off_to_none)] = key(
         "Live status page for browsers, with metrics for Prometheus. null or off disables it.",
         "off",
         {"listen": "127.0.0.1:8700"},
@@ -204,7 +206,7 @@ class JobSettings(PydanticSection):
         {"endpoint": "http://127.0.0.1:4317"},
         default=None,
     )
-    guard: Annotated[GuardSection | None, BeforeValidator(_no_off)] = key(
+    guard: Annotated[GuardSection | None, BeforeValidator(_off_to_none)] = key(
         "Detects bad data, and stops updates trained on it from reaching the replicas of `trilith "
         "serve`. null or off disables it.",
         "off",

@@ -7,7 +7,7 @@ from trilith.base.section import Count, Duration, Size, Text, bounded, key, sect
 from trilith.model.assembly.label_delay import LabelDelay
 from trilith.worker.alignment import MAX_WAIT_S
 from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.stream.batching import Growth
+from trilith.worker.stream.batching import BatchSizeGrowth
 from trilith.worker.stream.event_keys import UniqueEvents
 from trilith.worker.stream.replay import ReplaySpec
 from trilith.worker.waiting_folder import WaitingFolder
@@ -20,7 +20,7 @@ class TrainSection:
     # How far behind the event clock an example may be before it is reported as late. None means no limit.
     lateness_s: float | None = None
     # How the batch size grows with the stream. None means that it is fixed.
-    growth: Growth | None = None
+    growth: BatchSizeGrowth | None = None
     # The stages ("history", "live") whose source reserves a range of offsets for each message.
     padded: tuple[str, ...] = ()
     # False for the exactness probe, which only counts: it needs no delay compensation and has no real loss.

@@ -11,8 +11,8 @@ import pyarrow as pa
 from trilith.model.assembly.catalog_updates import UpdateRule
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.batch import Batch, FidColumn
-from trilith.model.columns.arrow import is_list, nulls, plain
-from trilith.model.columns.values import shown, texts
+from trilith.model.columns.arrow import is_list, nulls, simplify
+from trilith.model.columns.values import as_strings, format_scalar
 from trilith.model.features.categorical import Categorical, MultiValued
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
@@ -53,7 +53,7 @@ class BadRow:
 
 
 @dataclass(frozen=True, slots=True)
-class Assembled:
+class AssembledBatch:
     """A training batch of the valid rows, and the list of rejected rows, both in input order.
 
     numbers: The values of the numeric columns whose per-ID averages are tracked, or None.
@@ -89,7 +89,7 @@ class ExampleSpec:
     encodings: Mapping[str, str] = field(default_factory=dict)  # see ModelRecipe.labels
 
     @property
-    def answers(self) -> tuple[str, ...]:
+    def output_names(self) -> tuple[str, ...]:
         """The names of the model's outputs: "probability", "prediction", or one name per label."""
         loss = self.label.loss
         several = tuple(f"prediction_{name}" for name in loss.heads)
@@ -98,31 +98,31 @@ class ExampleSpec:
     @property
     def columns(self) -> tuple[str, ...]:
         """The distinct names of the required raw columns."""
-        return tuple(dict.fromkeys(self._uses))
+        return tuple(dict.fromkeys(self._column_uses))
 
     @property
     def id_columns(self) -> frozenset[str]:
         """The raw columns whose only use is to become the feature IDs of categorical features."""
         if self.explode or self.features.computed or isinstance(self.label, EventWeights):
             return frozenset()
-        uses = [*self._uses, *self.optional_columns]
+        uses = [*self._column_uses, *self.optional_columns]
         for feature in self.features.features:
             if type(feature) is not Categorical or feature.attribute_of or feature in self.named:
                 uses += feature.columns
         return frozenset(name for name in self.features.columns if uses.count(name) == 1)
 
     @property
-    def _uses(self) -> list[str]:
+    def _column_uses(self) -> list[str]:
         """The required raw columns, once for all features together and once for each other use."""
         if self.explode is None:
             named = [*self.features.columns, *self.label.columns]
             named += [] if self.weight is None else [self.weight.column]
             named += self.checks
-            named += self.features.counted_numbers
+            named += self.features.averaged_columns
         else:
             named = [*self.explode.columns]
         statistics = self.features.statistics
-        reads_slates = self.features.is_live and not isinstance(self.label, EventWeights)
+        reads_slates = self.features.is_stateful and not isinstance(self.label, EventWeights)
         if statistics.depend_on_slate if statistics else reads_slates:
             named += self._slate_columns
         if not isinstance(self.event_time, OffsetClock):
@@ -136,7 +136,7 @@ class ExampleSpec:
         shown = () if self.impressions is None else self.impressions.columns
         if isinstance(self.label, EventWeights):
             shown += (SOURCE,) if self.label.click is None else self.label.click.columns
-        return (*self.features.logged, *self._slate_columns, *served, *shown)
+        return (*self.features.logged_column_names, *self._slate_columns, *served, *shown)
 
     @property
     def _slate_columns(self) -> list[str]:
@@ -148,7 +148,7 @@ class ExampleSpec:
         event_ts_us: I64,
         spans: Spans = (),
         ingest_us: int | None = None,
-    ) -> Assembled:
+    ) -> AssembledBatch:
         """Build a training batch from n raw rows, and report rows with invalid values as bad rows.
 
         event_ts_us: int64[n]. spans: The stream offsets that the batch covers, including records without
@@ -164,13 +164,13 @@ class ExampleSpec:
             check.apply(name, rows)
         statistics, numbers = self.features.statistics, None
         if statistics is not None and statistics.numbers:
-            numbers = statistics.numbers_of(rows)
+            numbers = statistics.read_averaged_columns(rows)
         extracted = self.features.extract(columns, event_ts_us)
         ids = extracted.columns
         clicks: F32 | np.float32 = np.float32(0)
         if isinstance(self.label, EventWeights):
             clicks = self.label.clicks(rows)
-            ids = self._clearing(ids, rows, (labels == 0) & np.isnan(clicks))
+            ids = self._mark_cleared_lists(ids, rows, (labels == 0) & np.isnan(clicks))
         impressions = None if self.impressions is None else self.impressions.extract(rows, clicks)
         rejections = {**extracted.rejections, **rows.rejections}
         batch = Batch(
@@ -186,7 +186,7 @@ class ExampleSpec:
             served=None if self.served is None else self.served.extract(columns, labels, spans),
             impressions=impressions,
         )
-        return replace(_without(batch, numbers, rejections, columns), notes=rows.notes)
+        return replace(_drop_rejected(batch, numbers, rejections, columns), notes=rows.notes)
 
     @property
     def update_rule(self) -> UpdateRule | None:
@@ -194,14 +194,16 @@ class ExampleSpec:
         spec = self.features
         is_recommender = isinstance(self.label, EventWeights)  # it reads its updates as events
         if self.explode is not None or not (
-            spec.is_live or (spec.recommended and not is_recommender)
+            spec.is_stateful or (spec.recommended and not is_recommender)
         ):
             return None
         computed = {column.name: column.of for column in spec.computed}
         item = None if is_recommender else spec.recommended
-        return UpdateRule.of(spec.given, self.label.columns, computed, spec.missing, item)
+        return UpdateRule.from_features(
+            spec.input_features, self.label.columns, computed, spec.missing, item
+        )
 
-    def assemble_updates(self, columns: pa.RecordBatch, event_ts_us: I64) -> Assembled:
+    def assemble_updates(self, columns: pa.RecordBatch, event_ts_us: I64) -> AssembledBatch:
         """Build a batch of catalog updates, with labels of 0. Only IDs and attributes can make a row bad."""
         spec, size = self.features, columns.num_rows
         columns, _ = spec.with_computed(columns)
@@ -211,12 +213,12 @@ class ExampleSpec:
         own = [feature for feature in own if feature.attribute_of in {None, *(f.name for f in own)}]
         described = replace(spec, features=tuple(own), enrichers=(), held={})
         for name in self.checks.keys() & described.columns:
-            checked = rows.aside()
+            checked = rows.isolated_view()
             self.checks[name].apply(name, checked)
             rows.rejections |= {at: r for at, r in checked.rejections.items() if not r.is_missing}
         extracted = spec.extract(columns, event_ts_us)
-        ids = self._clearing(extracted.columns, rows, np.ones(size, np.bool_))
-        for feature in (feature for feature in described.with_fids if feature.name in owners):
+        ids = self._mark_cleared_lists(extracted.columns, rows, np.ones(size, np.bool_))
+        for feature in (feature for feature in described.fid_features if feature.name in owners):
             fids, problem = (
                 ids[feature.name].fids,
                 "is a placeholder, whose attributes cannot be stored",
@@ -230,13 +232,15 @@ class ExampleSpec:
             labels=np.zeros((size, heads) if heads else size, np.float32),
             weights=None if self.weight is None else np.zeros(size, np.float32),
             exact=spec.exact_numbers(rows),
-            impressions=None if self.impressions is None else self.impressions.none(size),
+            impressions=None if self.impressions is None else self.impressions.blank_values(size),
         )
         rejections = {**rows.rejections, **described.extract(columns, event_ts_us).rejections}
-        numbers = np.full((size, len(spec.counted_numbers)), np.nan)
-        return _without(batch, numbers if spec.counted_numbers else None, rejections, columns)
+        numbers = np.full((size, len(spec.averaged_columns)), np.nan)
+        return _drop_rejected(
+            batch, numbers if spec.averaged_columns else None, rejections, columns
+        )
 
-    def _clearing(
+    def _mark_cleared_lists(
         self, columns: Mapping[str, FidColumn], rows: InputRows, is_update: Bool
     ) -> Mapping[str, FidColumn]:
         """Mark the empty lists of catalog updates, which clear an attribute (model.features.attribute_lists)."""
@@ -244,41 +248,43 @@ class ExampleSpec:
         for feature in self.features.features:
             if isinstance(feature, MultiValued) and feature.attribute_of and is_update.any():
                 is_cleared = (
-                    is_update & (found[feature.name].lengths == 0) & _are_lists(rows, feature)
+                    is_update & (found[feature.name].lengths == 0) & _list_row_mask(rows, feature)
                 )
                 marks = np.full(rows.size, missing_fid(slot_prefix(feature.name, feature.slot)))
-                found[feature.name] = found[feature.name].replaced(is_cleared, FidColumn(marks))
+                found[feature.name] = found[feature.name].with_rows_replaced(
+                    is_cleared, FidColumn(marks)
+                )
         return found
 
 
-def _are_lists(rows: InputRows, feature: MultiValued) -> Bool:
+def _list_row_mask(rows: InputRows, feature: MultiValued) -> Bool:
     """Return which rows hold a list, even an empty one, as opposed to a missing value."""
-    column = plain(rows.column(feature.name, feature.column))
+    column = simplify(rows.column(feature.name, feature.column))
     if is_list(column.type):
         return ~nulls(column)
-    return np.array([text == "[]" for text in texts(column)[0].to_pylist()], np.bool_)
+    return np.array([text == "[]" for text in as_strings(column)[0].to_pylist()], np.bool_)
 
 
-def _without(
+def _drop_rejected(
     batch: Batch, numbers: F64 | None, rejections: Mapping[int, Rejection], columns: pa.RecordBatch
-) -> Assembled:
+) -> AssembledBatch:
     """Separate the rejected rows of a batch from the others."""
     if not rejections:
-        return Assembled(batch, (), numbers)
+        return AssembledBatch(batch, (), numbers)
     # An optional column can be the reason by its absence.
     for name in {rejection.column for rejection in rejections.values()} - {*columns.schema.names}:
         columns = columns.append_column(name, pa.nulls(columns.num_rows))
     bad_rows = [
-        BadRow(row, found.reason, shown(columns.column(found.column)[row]))
+        BadRow(row, found.reason, format_scalar(columns.column(found.column)[row]))
         for row, found in sorted(rejections.items())
     ]
     good = np.ones(batch.size, np.bool_)
     good[[bad.row for bad in bad_rows]] = False
     numbers = None if numbers is None else numbers[good]
-    return Assembled(select(batch, np.flatnonzero(good)), bad_rows, numbers)
+    return AssembledBatch(select_rows(batch, np.flatnonzero(good)), bad_rows, numbers)
 
 
-def select(batch: Batch, rows: I64) -> Batch:
+def select_rows(batch: Batch, rows: I64) -> Batch:
     """Return a new batch of the given rows (int64[k]), in that order. Batch-level metadata is kept."""
     labels: F32 | None = None if batch.labels is None else batch.labels[rows]
     return Batch(
@@ -300,7 +306,7 @@ def select(batch: Batch, rows: I64) -> Batch:
     )
 
 
-def concatenated(batches: Sequence[Batch]) -> Batch:
+def concat_batches(batches: Sequence[Batch]) -> Batch:
     """Concatenate one or more batches with the same features. Batch-level fields come from the first."""
     first = batches[0]
     labels = [batch.labels for batch in batches if batch.labels is not None]
@@ -313,7 +319,7 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
         first,
         size=sum(batch.size for batch in batches),
         columns={
-            name: FidColumn.concatenated([batch.columns[name] for batch in batches])
+            name: FidColumn.concatenate([batch.columns[name] for batch in batches])
             for name in first.columns
         },
         dense=np.concatenate([batch.dense for batch in batches]),

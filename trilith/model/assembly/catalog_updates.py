@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import is_list, lists_of, nulls, plain
-from trilith.model.columns.values import identifiers
+from trilith.model.columns.arrow import as_lists, is_list, nulls, simplify
+from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 
 if TYPE_CHECKING:
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import Bool
-    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.columns.missing import MissingStrings
     from trilith.model.features import Feature
 
 _OF_IMPRESSIONS = ("request_id", "position")
 
 
-class _Owner(NamedTuple):
+class _OwnerColumns(NamedTuple):
     """The raw columns of an ID feature, of its attributes, and of all other features and the labels."""
 
     ids: frozenset[str]
@@ -41,16 +41,16 @@ class UpdateRule:
     An example whose label is missing by mistake has other features, such as a user, so it is still rejected.
     """
 
-    owners: tuple[_Owner, ...]
-    missing: MissingTexts
+    owners: tuple[_OwnerColumns, ...]
+    missing: MissingStrings
 
     @classmethod
-    def of(
+    def from_features(
         cls,
         features: Sequence[Feature],
         labels: Iterable[str],
         computed: Mapping[str, Iterable[str]],
-        missing: MissingTexts,
+        missing: MissingStrings,
         recommended: str | None = None,
     ) -> UpdateRule | None:
         """Return the rule of a job, or None if its records cannot be told to be updates.
@@ -59,28 +59,29 @@ class UpdateRule:
         recommended: The feature of the recommended items, if any.
         """
 
-        def raw(own: Iterable[Feature]) -> frozenset[str]:
+        def raw_columns(own: Iterable[Feature]) -> frozenset[str]:
             names = (name for feature in own for name in feature.columns)
             return frozenset(column for name in names for column in computed.get(name, (name,)))
 
         owners = []
         for owner in features:
-            ids = raw([owner])
+            ids = raw_columns([owner])
             attributes = (
-                raw(feature for feature in features if feature.attribute_of == owner.name) - ids
+                raw_columns(feature for feature in features if feature.attribute_of == owner.name)
+                - ids
             )
-            if not ids or not (others := (raw(features) - ids - attributes)):
+            if not ids or not (others := (raw_columns(features) - ids - attributes)):
                 continue
             if attributes:
-                owners.append(_Owner(ids, attributes, others.union(labels)))
+                owners.append(_OwnerColumns(ids, attributes, others.union(labels)))
             if owner.name == recommended:
                 # An anonymous user's impression that lacks its label is no update.
-                owners.append(_Owner(ids, ids, others.union(labels, _OF_IMPRESSIONS)))
+                owners.append(_OwnerColumns(ids, ids, others.union(labels, _OF_IMPRESSIONS)))
         return cls(tuple(owners), missing) if owners else None
 
     def with_events(self, item: str, users: Iterable[str], others: Iterable[str]) -> UpdateRule:
         """Return a rule that also matches a feed's outside events: an item and a user, but none of `others`."""
-        events = _Owner(frozenset([item]), frozenset(users), frozenset(others))
+        events = _OwnerColumns(frozenset([item]), frozenset(users), frozenset(others))
         return UpdateRule((*self.owners, events), self.missing)
 
     def matches(self, columns: pa.RecordBatch) -> Bool:
@@ -106,11 +107,11 @@ class UpdateRule:
             name = name.rpartition(".")[0]
         if name not in names:
             return np.zeros(columns.num_rows, np.bool_)
-        column = plain(columns[name])
+        column = simplify(columns[name])
         if is_list(column.type) and not is_attribute:
-            return np.diff(lists_of(column).offsets) > 0
+            return np.diff(as_lists(column).offsets) > 0
         if pt.is_nested(column.type):
             return ~nulls(column)
-        values, failed = identifiers(column)
+        values, failed = to_identifiers(column)
         found: Bool = column_fids(np.uint64(0), values, self.missing) != MISSING_IDENTITY
         return found if failed is None else found | failed

@@ -30,7 +30,7 @@ class ColumnCheckSection:
     def apply(self, name: str, rows: InputRows) -> None:
         """Reject the rows that fail this check in column `name`. Raises FeatureError if it is missing."""
         if self.min is not None or self.max is not None:
-            numbers = rows.numbers(SUBJECT, name)
+            numbers = rows.numeric_column(SUBJECT, name)
             if numbers.unreadable is not None:
                 rows.reject(numbers.unreadable, SUBJECT, name, "is not a number")
             if self.min is not None:
@@ -39,7 +39,7 @@ class ColumnCheckSection:
             if self.max is not None:
                 above = numbers.values > self.max
                 rows.reject(above, SUBJECT, name, f"is above {self.max:g}")
-            absent = numbers.missing
+            absent = numbers.missing_mask
         elif self.required:
             column = rows.column(SUBJECT, name)
             found = column.is_null(nan_is_null=True).to_numpy(zero_copy_only=False)

@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.columns.time_patterns import UNKNOWN_ZONE, time_pattern
+from trilith.model.columns.time_patterns import UNKNOWN_ZONE, compile_time_pattern
 from trilith.model.columns.times import (
     AUTO,
     EXCEL,
     ISO,
     LIMIT_US,
     UNITS,
-    times_by_pattern,
-    times_of,
+    parse_times,
+    parse_times_with_pattern,
 )
-from trilith.model.columns.zones import zone_named
+from trilith.model.columns.zones import load_zone
 from trilith.model.errors import FeatureError
 
 if TYPE_CHECKING:
@@ -48,9 +48,9 @@ class EventTimeSpec:
     def __post_init__(self) -> None:
         try:
             if self.zone is not None:
-                zone_named(self.zone)
+                load_zone(self.zone)
             if "%" in self.format and self.format not in _SECONDS:
-                time_pattern(self.format)
+                compile_time_pattern(self.format)
         except ValueError as error:
             raise FeatureError(_FEATURE, str(error)) from error
         if self.format not in (AUTO, ISO, EXCEL, *UNITS) and "%" not in self.format:
@@ -65,18 +65,18 @@ class EventTimeSpec:
 
         Raises FeatureError if the column is missing.
         """
-        column = rows.scalars(_FEATURE, self.column)
-        zone = None if self.zone is None else zone_named(self.zone)
+        column = rows.scalar_column(_FEATURE, self.column)
+        zone = None if self.zone is None else load_zone(self.zone)
         if self.format in _SECONDS:
-            times = times_of(column, "s", zone)
+            times = parse_times(column, "s", zone)
         elif "%" in self.format:
-            times = times_by_pattern(column, time_pattern(self.format), zone)
+            times = parse_times_with_pattern(column, compile_time_pattern(self.format), zone)
         else:
-            times = times_of(column, self.format, zone)
+            times = parse_times(column, self.format, zone)
         bad = (times < 0) | (times >= LIMIT_US)
         if bad.any():
             rows.reject(
-                bad & rows.numbers(_FEATURE, self.column).missing,
+                bad & rows.numeric_column(_FEATURE, self.column).missing_mask,
                 _FEATURE,
                 self.column,
                 "is missing",
@@ -104,6 +104,6 @@ class OffsetClock:
     start_us: int = 0
     step_us: int = 1_000
 
-    def of(self, offsets: I64) -> I64:
+    def event_times_us(self, offsets: I64) -> I64:
         """Return the event times in microseconds for the given stream offsets (int64[n])."""
         return self.start_us + offsets * self.step_us

@@ -15,11 +15,19 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.base.section import Text, bounded, key, section, written_as
-from trilith.model.columns.arrow import is_list, lists_of, nulls, plain, take, trimmed, without
-from trilith.model.columns.list_parsing import NO_LIST, lists_in
-from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.columns.values import identifiers, texts
+from trilith.model.columns.arrow import (
+    as_lists,
+    is_list,
+    nullify_where,
+    nulls,
+    simplify,
+    take_rows,
+    trimmed,
+)
+from trilith.model.columns.list_parsing import NO_LIST, parse_lists
+from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.values import as_strings, to_identifiers
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import NOT_TEXT, Rejection
 from trilith.model.fids import MISSING_IDENTITY, column_fids
@@ -34,7 +42,7 @@ LABEL = "label"
 _SUBJECT = "explode"
 
 
-class Exploded(NamedTuple):
+class ExplodedRecords(NamedTuple):
     """The m examples made from records with item lists, and the reason for each rejected record.
 
     records: The input row of each example, int64[m], ascending.
@@ -45,7 +53,7 @@ class Exploded(NamedTuple):
     rejections: Mapping[int, Rejection]
 
 
-class _Values(NamedTuple):
+class _ListSlices(NamedTuple):
     """A list column in which row i is values[starts[i] : starts[i] + lengths[i]] (both int64[n]).
 
     closed: bool[n], True if the row's last value is empty, as after the trailing separator in "a|b|".
@@ -127,7 +135,7 @@ class ExplodeSpec:
     # Record columns whose list entries are never split further, such as vectors or titles.
     whole: tuple[str, ...] = ()
     # Strings that mean a missing value. In place of a list, they mean an empty list.
-    missing: MissingTexts = USUAL_MISSING
+    missing: MissingStrings = USUAL_MISSING
 
     def __post_init__(self) -> None:
         if not self.lists:
@@ -146,7 +154,7 @@ class ExplodeSpec:
         return bool(self.positive_in or self.positive_at or self.label_after)
 
     @property
-    def makes(self) -> tuple[str, ...]:
+    def output_columns(self) -> tuple[str, ...]:
         """The columns created by splitting records into examples. They hide same-named input columns."""
         label = (LABEL,) if self.gives_label else ()
         return (*self.lists, *label, *filter(None, [self.position]))
@@ -159,75 +167,82 @@ class ExplodeSpec:
 
     def sizes(self, columns: pa.RecordBatch) -> I64:
         """Estimate the number of examples (at least 1) from each record, as int64[n]. This is deterministic."""
-        column, _ = _decoded(plain(self._column(columns, self._items)))
+        column, _ = _decode_utf8(simplify(self._require_column(columns, self._items_column)))
         if pt.is_string(column.type) and self.separator is not None:
             found: Any = pc.call_function(
                 "count_substring", [trimmed(column)], pc.MatchSubstringOptions(self.separator)
             )
             sizes = found.fill_null(0).to_numpy(zero_copy_only=False).astype(np.int64) + 1
         else:
-            sizes = np.diff(lists_of(column).offsets)
+            sizes = np.diff(as_lists(column).offsets)
         return np.where(sizes > self.max_items, 1, np.maximum(sizes, 1))
 
-    def explode(self, columns: pa.RecordBatch) -> Exploded:
+    def explode(self, columns: pa.RecordBatch) -> ExplodedRecords:
         """Explode records into examples. Raises FeatureError if a column is missing."""
         rejections: dict[int, Rejection] = {}
-        found = self._lists(columns, rejections)
+        found = self._read_list_columns(columns, rejections)
         usable = np.ones(columns.num_rows, np.bool_)
         usable[list(rejections)] = False
         # Drop rejected records before expanding them, because they may be huge.
-        sizes = np.where(usable, found[self._items].lengths, 0)
+        sizes = np.where(usable, found[self._items_column].lengths, 0)
         records = np.repeat(np.arange(len(sizes)), sizes)
         places = np.arange(len(records)) - (np.cumsum(sizes) - sizes)[records]
-        made = {name: _taken(found[source], records, places) for name, source in self.lists.items()}
+        made = {
+            name: _take_values(found[source], records, places)
+            for name, source in self.lists.items()
+        }
         if self.gives_label:
             self._add_label(made, columns, records, sizes, rejections)
         if self.position is not None:
             made[self.position] = pa.array(places + self.first_place)
         for name in self.repeated:
-            made[name] = _repeated(self._column(columns, name), records)
+            made[name] = _repeat_per_example(self._require_column(columns, name), records)
         there = {*columns.schema.names}
         for name in self.optional:
             if name in there and not pt.is_null(columns.column(name).type):
-                beside = self._beside(columns, name, sizes, rejections)
+                beside = self._read_per_item_column(columns, name, sizes, rejections)
                 has_one = beside.lengths == 1
-                made[name] = _taken(beside, records, np.where(has_one[records], 0, places))
+                made[name] = _take_values(beside, records, np.where(has_one[records], 0, places))
         whole = pa.RecordBatch.from_pydict(made)
         usable[list(rejections)] = False
         kept = usable[records]
         if kept.all():
-            return Exploded(whole, records, rejections)
+            return ExplodedRecords(whole, records, rejections)
         mask: Any = pa.array(kept)
-        return Exploded(whole.filter(mask), records[kept], rejections)
+        return ExplodedRecords(whole.filter(mask), records[kept], rejections)
 
-    def _lists(
+    def _read_list_columns(
         self, columns: pa.RecordBatch, rejections: dict[int, Rejection]
-    ) -> dict[str, _Values]:
+    ) -> dict[str, _ListSlices]:
         """Return the lists by record column, and reject records whose list lengths do not match."""
-        name = self._items
-        items = self._values(columns, name, rejections)
+        name = self._items_column
+        items = self._read_as_lists(columns, name, rejections)
         items = items._replace(lengths=items.lengths - items.closed)
         sizes = items.lengths
-        _reject(rejections, sizes == 0, name, "holds no items")
-        _reject(rejections, sizes > self.max_items, name, f"holds over {self.max_items:,} items")
+        _reject_rows(rejections, sizes == 0, name, "holds no items")
+        _reject_rows(
+            rejections, sizes > self.max_items, name, f"holds over {self.max_items:,} items"
+        )
         found = {name: items}
         for other in dict.fromkeys(self.lists.values()):
             if other == name:
                 continue
-            found[other] = self._beside(columns, other, sizes, rejections)
+            found[other] = self._read_per_item_column(columns, other, sizes, rejections)
         return found
 
-    def _beside(
+    def _read_per_item_column(
         self, columns: pa.RecordBatch, name: str, sizes: I64, rejections: dict[int, Rejection]
-    ) -> _Values:
+    ) -> _ListSlices:
         """Read a column with one value per item, and reject records whose list has the wrong length."""
-        beside = self._values(columns, name, rejections)
+        beside = self._read_as_lists(columns, name, rejections)
         extra = beside.closed & (beside.lengths == sizes + 1)
         lengths = beside.lengths - extra
         differs = (lengths != sizes) & (lengths > 0) & (sizes > 0)
         if name in self.optional:
             differs &= lengths != 1
-        _reject(rejections, differs, name, f"has another number of values than {self._items!r}")
+        _reject_rows(
+            rejections, differs, name, f"has another number of values than {self._items_column!r}"
+        )
         return beside._replace(lengths=np.where(differs, 0, lengths))
 
     def _add_label(
@@ -241,80 +256,80 @@ class ExplodeSpec:
         """Add the column "label" to the examples. sizes: int64[n], the number of examples per record."""
         first = next(iter(self.lists))
         if self.label_after is not None:
-            made[first], made[LABEL] = _parted(made[first], self.label_after)
+            made[first], made[LABEL] = _split_item_and_label(made[first], self.label_after)
             return
         if self.positive_in is not None:
-            name, problem = self.positive_in, f"has an item that {self._items!r} lacks"
-            chosen = self._values(columns, name, rejections)
-            positive, strange = self._among(made[first], records, chosen)
+            name, problem = self.positive_in, f"has an item that {self._items_column!r} lacks"
+            chosen = self._read_as_lists(columns, name, rejections)
+            positive, strange = self._item_clicks(made[first], records, chosen)
         else:
-            name, problem = self.positive_at or "", f"is no place in {self._items!r}"
-            chosen = self._values(columns, name, rejections)
-            positive, strange = self._at(sizes, chosen)
-        _reject(rejections, strange, name, problem)
+            name, problem = self.positive_at or "", f"is no place in {self._items_column!r}"
+            chosen = self._read_as_lists(columns, name, rejections)
+            positive, strange = self._clicks_by_position(sizes, chosen)
+        _reject_rows(rejections, strange, name, problem)
         made[LABEL] = pa.array(positive.astype(np.int8))
 
     @property
-    def _items(self) -> str:
+    def _items_column(self) -> str:
         return next(iter(self.lists.values()))
 
-    def _column(self, columns: pa.RecordBatch, name: str) -> Column:
+    def _require_column(self, columns: pa.RecordBatch, name: str) -> Column:
         if name not in columns.schema.names:
             there = ", ".join(columns.schema.names) or "no columns"
             raise FeatureError(_SUBJECT, f"column {name!r} is missing; the data has {there}")
         return columns.column(name)
 
-    def _values(
+    def _read_as_lists(
         self, columns: pa.RecordBatch, name: str, rejections: dict[int, Rejection]
-    ) -> _Values:
+    ) -> _ListSlices:
         """Read a column as lists, and reject records whose strings are not valid lists."""
-        column = plain(self._column(columns, name))
+        column = simplify(self._require_column(columns, name))
         if not is_list(column.type):
-            column, failed = _decoded(column)
-            _reject(rejections, failed, name, NOT_TEXT)
+            column, failed = _decode_utf8(column)
+            _reject_rows(rejections, failed, name, NOT_TEXT)
             if pt.is_string(column.type):
-                column = without(column, self._is_missing(column))
-        lists = lists_of(column)
+                column = nullify_where(column, self._missing_mask(column))
+        lists = as_lists(column)
         offsets = lists.offsets
-        values, failed = _decoded(lists.values)
+        values, failed = _decode_utf8(lists.values)
         if failed.any():
             owners = np.searchsorted(offsets, np.flatnonzero(failed), side="right") - 1
-            _reject(rejections, np.isin(np.arange(len(column)), owners), name, NOT_TEXT)
+            _reject_rows(rejections, np.isin(np.arange(len(column)), owners), name, NOT_TEXT)
         closed = np.zeros(len(column), np.bool_)
         if name in self.whole and is_list(column.type):
-            return _Values(offsets[:-1], np.diff(offsets), values, closed)
+            return _ListSlices(offsets[:-1], np.diff(offsets), values, closed)
         found = None
         if pt.is_string(values.type):
-            found = lists_in(values, self.separator, in_lists=is_list(column.type))
+            found = parse_lists(values, self.separator, in_lists=is_list(column.type))
         if found is not None:
             if found.broken is not None:
                 owners = np.searchsorted(offsets, np.flatnonzero(found.broken), side="right") - 1
-                _reject(rejections, np.isin(np.arange(len(column)), owners), name, NO_LIST)
+                _reject_rows(rejections, np.isin(np.arange(len(column)), owners), name, NO_LIST)
             offsets, values = found.lists.offsets[offsets], found.lists.values
         if self.separator is not None and pt.is_string(values.type):
-            parts = lists_of(
+            parts = as_lists(
                 pc.call_function("utf8_split_whitespace", [trimmed(values)])
                 if self.separator == " "
                 else pc.split_pattern(values, self.separator)
             )
             offsets, values = parts.offsets[offsets], trimmed(parts.values)
             several = np.flatnonzero(np.diff(offsets) > 1)
-            closed[several] = nulls(take(values, offsets[several + 1] - 1))
-        return _Values(offsets[:-1], np.diff(offsets), values, closed)
+            closed[several] = nulls(take_rows(values, offsets[several + 1] - 1))
+        return _ListSlices(offsets[:-1], np.diff(offsets), values, closed)
 
-    def _is_missing(self, column: Column) -> Bool:
+    def _missing_mask(self, column: Column) -> Bool:
         """Return a mask of the strings that are blank or mean a missing value."""
         bare = trimmed(column)
         spelled: Any = pc.is_in(bare, value_set=pa.array(self.missing.texts, pa.string()))
         missing: Bool = nulls(bare) | np.asarray(spelled)
         return missing
 
-    def _at(self, sizes: I64, chosen: _Values) -> tuple[Bool, Bool]:
+    def _clicks_by_position(self, sizes: I64, chosen: _ListSlices) -> tuple[Bool, Bool]:
         """Return masks of the examples at clicked positions and of the records with an invalid position."""
         owners = np.repeat(np.arange(len(sizes)), chosen.lengths)
-        numbers = numbers_of(chosen.values, self.missing)
+        numbers = parse_numbers(chosen.values, self.missing)
         places = numbers.values - self.first_place
-        chose = ~numbers.missing & (places != -1)
+        chose = ~numbers.missing_mask & (places != -1)
         owners, places = owners[chose], places[chose]
         exists = (places >= 0) & (places < sizes[owners]) & (places == np.floor(places))
         strange = np.zeros(len(sizes), np.bool_)
@@ -325,10 +340,10 @@ class ExplodeSpec:
         )
         return positive, strange
 
-    def _among(self, items: Column, records: I64, chosen: _Values) -> tuple[Bool, Bool]:
+    def _item_clicks(self, items: Column, records: I64, chosen: _ListSlices) -> tuple[Bool, Bool]:
         """Return masks of the clicked examples and of the records whose clicked item was not shown."""
         owners = np.repeat(np.arange(len(chosen.lengths)), chosen.lengths)
-        wanted = self._identities(chosen.values)
+        wanted = self._hash_values(chosen.values)
         present = wanted != MISSING_IDENTITY
         owners, wanted = owners[present], wanted[present]
         distinct, numbers = np.unique(wanted, return_inverse=True)
@@ -336,7 +351,7 @@ class ExplodeSpec:
         marked = np.zeros(len(records), np.bool_)
         if not len(distinct):
             return marked, strange
-        own = self._identities(items)
+        own = self._hash_values(items)
         at = np.minimum(np.searchsorted(distinct, own), len(distinct) - 1)
         known = np.flatnonzero(distinct[at] == own)
         # Encode each (record, item) pair as one integer.
@@ -346,45 +361,45 @@ class ExplodeSpec:
         strange[owners[~np.isin(chosen_pairs, pairs)]] = True
         return marked, strange
 
-    def _identities(self, column: Column) -> U64:
+    def _hash_values(self, column: Column) -> U64:
         """Hash values so that equal IDs match regardless of their data type."""
-        return column_fids(np.uint64(0), identifiers(column)[0], self.missing)
+        return column_fids(np.uint64(0), to_identifiers(column)[0], self.missing)
 
 
-def _reject(rejections: dict[int, Rejection], bad: Bool, column: str, problem: str) -> None:
+def _reject_rows(rejections: dict[int, Rejection], bad: Bool, column: str, problem: str) -> None:
     """Reject the records in `bad`, keeping the first reason recorded for each."""
     for row in np.flatnonzero(bad).tolist():
         rejections.setdefault(row, Rejection(_SUBJECT, column, problem))
 
 
-def _decoded(column: Column) -> tuple[Column, Bool]:
+def _decode_utf8(column: Column) -> tuple[Column, Bool]:
     """Decode string or binary values as UTF-8, and return them with a mask of the failures (set to null)."""
     failed = None
     if pt.is_string(column.type) or pt.is_binary(column.type):
-        column, failed = texts(column)
+        column, failed = as_strings(column)
     return column, np.zeros(len(column), np.bool_) if failed is None else failed
 
 
-def _taken(found: _Values, records: I64, places: I64) -> Column:
+def _take_values(found: _ListSlices, records: I64, places: I64) -> Column:
     absent = found.lengths[records] == 0
     index: Any = pa.array(found.starts[records] + places, mask=absent)
     taken: Column = found.values.take(index)
     return taken
 
 
-def _repeated(column: Column, records: I64) -> Column:
+def _repeat_per_example(column: Column, records: I64) -> Column:
     """Repeat a record column for each example. Strings are dictionary-encoded, so each is hashed once."""
     index: Any = pa.array(records.astype(np.int32))
-    column = plain(column)
+    column = simplify(column)
     if pt.is_string(column.type):
         return pa.DictionaryArray.from_arrays(index, column)
     repeated: Column = column.take(index)
     return repeated
 
 
-def _parted(column: Column, mark: str) -> tuple[Column, Column]:
+def _split_item_and_label(column: Column, mark: str) -> tuple[Column, Column]:
     """Split strings at the last `mark` into (item, label). Both are null if the mark is absent."""
     found: Any = pc.extract_regex(
-        texts(column)[0], f"(?s)^(?P<item>.*){re.escape(mark)}(?P<label>.*?)$"
+        as_strings(column)[0], f"(?s)^(?P<item>.*){re.escape(mark)}(?P<label>.*?)$"
     )
     return pc.struct_field(found, "item"), pc.struct_field(found, "label")

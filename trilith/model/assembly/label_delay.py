@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
-from trilith.model.columns.values import shown
-from trilith.model.columns.zones import zone_named
+from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
+from trilith.model.columns.values import format_scalar
+from trilith.model.columns.zones import load_zone
 from trilith.model.features.rows import MISSING, InputRows
 
 if TYPE_CHECKING:
@@ -36,13 +36,15 @@ class LabelDelay:
 
     delay_us: int | None = None
     known_at: EventTimeSpec | None = None
-    missing: MissingTexts = USUAL_MISSING
+    missing: MissingStrings = USUAL_MISSING
 
     @property
     def columns(self) -> tuple[str, ...]:
         return () if self.known_at is None else (self.known_at.column,)
 
-    def arrivals(self, columns: pa.RecordBatch, event_ts_us: I64) -> tuple[I64, dict[int, str]]:
+    def arrival_times(
+        self, columns: pa.RecordBatch, event_ts_us: I64
+    ) -> tuple[I64, dict[int, str]]:
         """Return each label's arrival time in microseconds, and the reasons for rejecting rows, by row."""
         after_delay = event_ts_us + (self.delay_us or 0)
         if self.known_at is None or not columns.num_rows:
@@ -50,14 +52,14 @@ class LabelDelay:
         rows, name = InputRows(columns, event_ts_us, self.missing), self.known_at.column
         known_us = self.known_at.extract(rows)
         if self.missing != USUAL_MISSING:  # a marker such as 0 is also a valid time
-            is_missing = rows.numbers("label", name).missing
+            is_missing = rows.numeric_column("label", name).missing_mask
             rows.reject(is_missing, "label", name, MISSING)
             known_us = np.where(is_missing, 0, known_us)
         # A time that was rounded down to the second, minute or day of its event means the end of that period.
         for unit in _ROUNDED_TO_US if (known_us < event_ts_us).any() else ():
             starts = [(known_us // unit + step) * unit for step in (0, 1)]
             if self.known_at.zone is not None and unit == _ROUNDED_TO_US[-1]:
-                starts = [*map(zone_named(self.known_at.zone).times_us, starts)]
+                starts = [*map(load_zone(self.known_at.zone).to_utc_us, starts)]
             is_within = (known_us < event_ts_us) & (event_ts_us < known_us + unit)
             known_us = known_us + unit * (is_within & np.equal(starts, known_us).any(axis=0))
         reasons = dict.fromkeys(np.flatnonzero(known_us < event_ts_us).tolist(), _TOO_EARLY)
@@ -67,6 +69,6 @@ class LabelDelay:
                 del reasons[row]
         return np.maximum(known_us, after_delay), reasons
 
-    def values(self, columns: pa.RecordBatch, rows: Iterable[int]) -> dict[int, str]:
+    def format_times(self, columns: pa.RecordBatch, rows: Iterable[int]) -> dict[int, str]:
         """Return the arrival times of rejected rows, formatted for display."""
-        return {row: shown(columns[self.columns[0]][row]) for row in rows}
+        return {row: format_scalar(columns[self.columns[0]][row]) for row in rows}

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.model.bandit.kernels.signs import add_signs
+from trilith.model.bandit.kernels.signs import add_projections
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 
 if TYPE_CHECKING:
@@ -36,25 +36,25 @@ class Encoder:
     Each of the three parts has a norm of about 1.
 
     parts: The part to which each entry of the context vector belongs, int64[size]. edges: The parts' bounds.
-    attributes: The names of the columns of scales(), after the first.
+    attributes: The names of the columns of head_scales(), after the first.
     """
 
     def __init__(self, layout: FeatureLayout, options: BanditSettings) -> None:
         size, roles = options.context_size, options.roles
-        self._curved = 1 + int(size * _LINEAR_SHARE)
-        sizes = [1, self._curved - 1, size - self._curved]
+        self._fourier_start = 1 + int(size * _LINEAR_SHARE)
+        sizes = [1, self._fourier_start - 1, size - self._fourier_start]
         self.edges: I64 = np.cumsum([0, *sizes])
         self.parts: I64 = np.repeat(np.arange(3), sizes)
         self._ids = [
             field.name for field in layout.fields if roles[field.name] in ("context", "history")
         ]
         numeric = [name for name in layout.spans if roles.get(name) == "context"]
-        self._projection = _directions(layout, options, numeric, size)
+        self._projection = _random_directions(layout, options, numeric, size)
         features = len(self._ids) + len(numeric)
         self._scale = np.float32(1 / math.sqrt(features or 1))
         norms = np.sqrt(np.array([1, 1, 2] if features else [1, 0, 0]) / sizes)
         self._norms = norms[self.parts].astype(np.float32)
-        self._phases = (2 * np.pi * np.array(_uniform("", sizes[2]))).astype(np.float32)
+        self._phases = (2 * np.pi * np.array(_hashed_uniforms("", sizes[2]))).astype(np.float32)
         numeric = [name for name in layout.spans if features and roles.get(name) == "attribute"]
         self.attributes = [
             number for name in numeric for number in layout.numbers[layout.spans[name]]
@@ -64,32 +64,34 @@ class Encoder:
                 [name == attribute for attribute in self.attributes] for name in layout.numbers
             ]
             shape = layout.dense_width, len(self.attributes)
-            self._of_attributes = np.array(chosen, np.float32).reshape(shape)
+            self._attribute_projection = np.array(chosen, np.float32).reshape(shape)
         else:
             self.attributes = [f"direction {at}\t" for at in range(_MOST_ATTRIBUTES)]
-            self._of_attributes = _directions(layout, options, numeric, _MOST_ATTRIBUTES)
-            self._of_attributes /= math.sqrt(len(numeric))
+            self._attribute_projection = _random_directions(
+                layout, options, numeric, _MOST_ATTRIBUTES
+            )
+            self._attribute_projection /= math.sqrt(len(numeric))
 
-    def contexts(self, batch: Batch, numbers: F32) -> F32:
+    def context_vectors(self, batch: Batch, numbers: F32) -> F32:
         """Return the context vectors (float32[n, size]) of a batch with the given numeric inputs."""
         found: F32 = numbers @ self._projection
         if self._ids:
             fids = np.concatenate([batch.columns[name].fids for name in self._ids])
-            add_signs(fids, offsets_of(batch, self._ids), _MASK, _MISSING, found)
+            add_projections(fids, concatenated_offsets(batch, self._ids), _MASK, _MISSING, found)
         found *= self._scale
         found[:, 0] = 1
-        found[:, self._curved :] = np.cos(found[:, self._curved :] + self._phases)
+        found[:, self._fourier_start :] = np.cos(found[:, self._fourier_start :] + self._phases)
         found *= self._norms
         return found
 
-    def scales(self, numbers: F32) -> F32:
+    def head_scales(self, numbers: F32) -> F32:
         """Return each example's multipliers of the shared heads: 1, and then its numeric attributes."""
         found = np.ones((len(numbers), 1 + len(self.attributes)), np.float32)
-        found[:, 1:] = numbers @ self._of_attributes
+        found[:, 1:] = numbers @ self._attribute_projection
         return found
 
 
-def offsets_of(batch: Batch, names: Sequence[str], more: int = 0) -> I64:
+def concatenated_offsets(batch: Batch, names: Sequence[str], more: int = 0) -> I64:
     """Return where each example's IDs begin if the named columns, and `more` single-valued ones, are concatenated."""
     columns = [batch.columns[name] for name in names]
     if all(column.offsets is None for column in columns):
@@ -98,16 +100,18 @@ def offsets_of(batch: Batch, names: Sequence[str], more: int = 0) -> I64:
     return np.cumsum(np.concatenate([[0], *(column.lengths for column in columns), rest]))
 
 
-def _directions(
+def _random_directions(
     layout: FeatureLayout, options: BanditSettings, names: Sequence[str], size: int
 ) -> F32:
     """Return float32[dense_width, size], with standard normal rows for the named features and zeros otherwise."""
     found, normal = np.zeros((layout.dense_width, size), np.float32), NormalDist().inv_cdf
     for name in names:
         for at, row in enumerate(found[layout.spans[name]]):
-            row[:] = [normal(draw) for draw in _uniform(f"{options.columns[name]} {at}", size)]
+            row[:] = [
+                normal(draw) for draw in _hashed_uniforms(f"{options.columns[name]} {at}", size)
+            ]
     return found
 
 
-def _uniform(key: str, count: int) -> list[float]:
+def _hashed_uniforms(key: str, count: int) -> list[float]:
     return [((xxh3_64_intdigest(key.encode(), at) >> 32) + 0.5) / 2**32 for at in range(count)]

@@ -31,7 +31,7 @@ class Head(Cross):
     def __post_init__(self) -> None:
         slot_prefix(self.name, self.slot)
 
-    def crossed(self, done: Mapping[str, FidColumn]) -> FidColumn:
+    def cross_fids(self, done: Mapping[str, FidColumn]) -> FidColumn:
         own = done[self.of[0]]
         identities = own.fids & np.uint64(IDENTITY_MASK)
         return FidColumn(identities | slot_prefix(self.name, self.slot), own.offsets)

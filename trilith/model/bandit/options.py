@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class BanditSection(BanditSettings):
     """A contextual bandit, which learns the best items for each context from the clicks on its own choices."""
 
-    def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+    def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         # Imported lazily, so that other jobs do not load its kernels.
         from trilith.model.bandit.regression import BayesianRegression
 

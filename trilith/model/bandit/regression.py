@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.model.bandit.encoder import Encoder, offsets_of
+from trilith.model.bandit.encoder import Encoder, concatenated_offsets
 from trilith.model.bandit.features import HEADS
-from trilith.model.bandit.kernels.posterior import BLOCK_ROWS, Terms, learn, predict
-from trilith.model.bandit.solved_heads import SolvedHeads
+from trilith.model.bandit.kernels.posterior import BLOCK_ROWS, Terms, predict, train_examples
+from trilith.model.bandit.solved_heads import SolvedHeadCache
 from trilith.model.batch import Gradients
 from trilith.model.model import DenseShape
 from trilith.model.models.scratch import SavedForward
@@ -59,7 +59,7 @@ _MOST_FADED = 1 / 32
 _LARGEST_INPUT = 10.0
 
 
-class _Posterior(NamedTuple):
+class _KernelArguments(NamedTuple):
     """The arguments that the kernels share."""
 
     weights: Terms
@@ -82,7 +82,7 @@ class BayesianRegression:
         self._ids = [
             field for field in layout.fields if roles[field.name] not in ("head", "history")
         ]
-        self._headed = [field for field in layout.fields if roles[field.name] == "head"]
+        self._head_fields = [field for field in layout.fields if roles[field.name] == "head"]
         self._table = self._ids[0].table
         # The shared head already has the weights of the numeric context.
         numeric = {
@@ -98,29 +98,29 @@ class BayesianRegression:
         self._variances = np.array(
             [_VARIANCES[role] / counts[role] for role in term_roles], np.float32
         )
-        self._own = np.array(
+        self._own_mask = np.array(
             [role not in ("bias", "offset", "context") for role in term_roles], np.float32
         )
-        heads = len(self._headed) + len(self._encoder.attributes)
+        heads = len(self._head_fields) + len(self._encoder.attributes)
         self._head_variances = np.array([_OF_HEADS] * (heads + 1), np.float32) / max(heads, 1)
-        self._head_variances[len(self._headed)] = _OF_SHARED_HEAD
-        self._own_heads = (np.arange(heads + 1) != len(self._headed)).astype(np.float32)
-        self._cache = SolvedHeads(options.context_size)
-        self._pending: SavedForward[tuple[_Posterior, I64]] = SavedForward()
+        self._head_variances[len(self._head_fields)] = _OF_SHARED_HEAD
+        self._own_head_mask = (np.arange(heads + 1) != len(self._head_fields)).astype(np.float32)
+        self._cache = SolvedHeadCache(options.context_size)
+        self._pending: SavedForward[tuple[_KernelArguments, I64]] = SavedForward()
         self._predicted = np.empty((3, 0))
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         shared = ["", *self._encoder.attributes]
-        ids, headed = ([field.name for field in some] for some in (self._ids, self._headed))
+        ids, headed = ([field.name for field in some] for some in (self._ids, self._head_fields))
         return {
-            WEIGHTS: _shape(self._names, self.row_width),
-            SHARED_HEADS: _shape(shared, self._options.table_widths()[HEADS]),
-            WEIGHT_PRIORS: _shape(ids + self._names, 2),
-            HEAD_PRIORS: _shape(headed + shared, 2 * len(_OF_HEADS)),
+            WEIGHTS: _dense_shape(self._names, self.row_width),
+            SHARED_HEADS: _dense_shape(shared, self._options.table_widths()[HEADS]),
+            WEIGHT_PRIORS: _dense_shape(ids + self._names, 2),
+            HEAD_PRIORS: _dense_shape(headed + shared, 2 * len(_OF_HEADS)),
         }
 
     def forward(self, inputs: Inputs) -> F32:
-        found, slots = self._posterior(inputs)
+        found, slots = self._kernel_arguments(inputs)
         self._pending.put(inputs, (found, slots))
         self._predicted = np.empty((3, inputs.batch.size))
         cached = found.heads._replace(rows=slots[found.heads.rows])
@@ -146,9 +146,9 @@ class BayesianRegression:
         heads, sums = np.concatenate(_head_rows(inputs)), found.sums.copy()
         added, slopes = (
             np.zeros_like(heads),
-            np.zeros((len(self._own) + self._head_variances.size, 2)),
+            np.zeros((len(self._own_mask) + self._head_variances.size, 2)),
         )
-        learn(
+        train_examples(
             *found._replace(sums=sums, solved=found.solved[slots]),
             np.array(batch.labels),
             importance,
@@ -158,9 +158,9 @@ class BayesianRegression:
             slopes,
         )
         # A single weight follows bursts of equal labels, which would pass for evidence of a wider prior.
-        slopes[: len(self._own), 1] += slopes[: len(self._own), 0] ** 2
-        of_weights = _gradients(found.sums, sums - found.sums, 1, options.memory)
-        of_heads = _gradients(heads, added, options.context_size, options.memory)
+        slopes[: len(self._own_mask), 1] += slopes[: len(self._own_mask), 0] ** 2
+        of_weights = _evidence_gradients(found.sums, sums - found.sums, 1, options.memory)
+        of_heads = _evidence_gradients(heads, added, options.context_size, options.memory)
         numbers, shared = len(dense[WEIGHTS]), len(dense[SHARED_HEADS])
         rows = {self._table: of_weights[:-numbers], HEADS: of_heads[:-shared]}
         lowest = _LOWEST_WITH_FAKES if options.has_fake_negatives else _LOWEST
@@ -169,47 +169,58 @@ class BayesianRegression:
             {
                 WEIGHTS: of_weights[-numbers:],
                 SHARED_HEADS: of_heads[-shared:],
-                WEIGHT_PRIORS: _prior_steps(slopes[: len(self._own)], dense[WEIGHT_PRIORS], lowest),
-                HEAD_PRIORS: _prior_steps(slopes[len(self._own) :], dense[HEAD_PRIORS], lowest),
+                WEIGHT_PRIORS: _prior_steps(
+                    slopes[: len(self._own_mask)], dense[WEIGHT_PRIORS], lowest
+                ),
+                HEAD_PRIORS: _prior_steps(
+                    slopes[len(self._own_mask) :], dense[HEAD_PRIORS], lowest
+                ),
             },
         )
 
-    def _posterior(self, inputs: Inputs) -> tuple[_Posterior, I64]:
+    def _kernel_arguments(self, inputs: Inputs) -> tuple[_KernelArguments, I64]:
         """Return the kernels' arguments, and the index of each of the batch's heads in the cache."""
         batch, dense, n = inputs.batch, inputs.dense, inputs.batch.size
         numbers = np.minimum(np.maximum(batch.dense, -_LARGEST_INPUT), _LARGEST_INPUT)
         values = np.ones((n, len(self._names)), np.float32)
         values[:, 1:] = numbers[:, self._numeric]
-        priors = (np.exp(-_logarithms(dense[WEIGHT_PRIORS])[:, 0]) / self._variances).astype(
+        priors = (np.exp(-_log_variances(dense[WEIGHT_PRIORS])[:, 0]) / self._variances).astype(
             np.float32
         )
-        weights = _terms(inputs, self._ids, values, priors, self._own)
+        weights = _build_terms(inputs, self._ids, values, priors, self._own_mask)
         priors = (
-            np.exp(-_STEP * np.rint(_logarithms(dense[HEAD_PRIORS]) / _STEP)) / self._head_variances
+            np.exp(-_STEP * np.rint(_log_variances(dense[HEAD_PRIORS]) / _STEP))
+            / self._head_variances
         )
         priors = priors.take(self._encoder.parts, axis=1)
-        heads = _terms(inputs, self._headed, self._encoder.scales(numbers), priors, self._own_heads)
+        heads = _build_terms(
+            inputs,
+            self._head_fields,
+            self._encoder.head_scales(numbers),
+            priors,
+            self._own_head_mask,
+        )
         parts = _head_rows(inputs)
         fields = np.zeros(sum(map(len, parts)), np.int64)
         for f in range(1, len(priors)):
             fields[heads.rows[heads.offsets[f * n] : heads.offsets[f * n + n]]] = f
-        keys = inputs.lookups[HEADS].fids.tolist() if self._headed else []
+        keys = inputs.lookups[HEADS].fids.tolist() if self._head_fields else []
         keys.extend(range(len(keys) - len(fields), 0))
-        slots = self._cache.slots(keys, parts, priors[fields])
-        most = _most_per_example(heads, n)
-        found = _Posterior(
+        slots = self._cache.solve_heads(keys, parts, priors[fields])
+        most = _max_terms_per_example(heads, n)
+        found = _KernelArguments(
             weights=weights,
             sums=np.concatenate([inputs.rows[self._table], dense[WEIGHTS]], dtype=np.float64),
             heads=heads,
             solved=self._cache.solved,
-            contexts=self._encoder.contexts(batch, numbers),
-            blocks=np.empty((BLOCK_ROWS, most + _most_per_example(weights, n))),
+            contexts=self._encoder.context_vectors(batch, numbers),
+            blocks=np.empty((BLOCK_ROWS, most + _max_terms_per_example(weights, n))),
             gains=np.empty((most, priors.shape[1]), np.float32),
         )
         return found, slots
 
 
-def _shape(names: Sequence[str], width: int) -> DenseShape:
+def _dense_shape(names: Sequence[str], width: int) -> DenseShape:
     parts = tuple((name, 1) for name in names)
     return DenseShape((len(names), width), parts=(parts, None), optimizer=Sgd(learning_rate=1.0))
 
@@ -219,12 +230,12 @@ def _head_rows(inputs: Inputs) -> list[F32]:
     return [inputs.rows.get(HEADS, shared[:0]), shared]
 
 
-def _terms(
+def _build_terms(
     inputs: Inputs, fields: Sequence[FidField], numbers: F32, priors: F32, own: F32
 ) -> Terms:
     """Return the terms of some fields of one table, and of numbers whose rows follow those of that table."""
     n, more = numbers.shape
-    offsets = offsets_of(inputs.batch, [field.name for field in fields], more)
+    offsets = concatenated_offsets(inputs.batch, [field.name for field in fields], more)
     first = len(inputs.rows[fields[0].table]) if fields else 0
     places = [inputs.lookups[field.table].inverse[field.name] for field in fields]
     rows = np.concatenate([*places, np.arange(first, first + more).repeat(n)])
@@ -237,19 +248,19 @@ def _terms(
     return Terms(offsets, rows, values, priors.reshape(-1), own)
 
 
-def _most_per_example(terms: Terms, n: int) -> int:
+def _max_terms_per_example(terms: Terms, n: int) -> int:
     lengths = terms.offsets[1:] - terms.offsets[:-1]
     return int(lengths.reshape(len(terms.own), n).sum(axis=0).max(initial=0))
 
 
-def _gradients(rows: F32 | F64, added: F32 | F64, precision_at: int, memory: float) -> F32:
+def _evidence_gradients(rows: F32 | F64, added: F32 | F64, precision_at: int, memory: float) -> F32:
     """Return the negated changes of rows that gain evidence and fade, so that their precision stays near `memory`."""
     gained = added[:, precision_at, None]
     found = (rows + added) * np.minimum(gained / (gained + memory), _MOST_FADED) - added
     return found.astype(np.float32, copy=False)
 
 
-def _logarithms(variable: F32) -> F32:
+def _log_variances(variable: F32) -> F32:
     """Return the logarithms of prior variances within their bounds, which concurrent steps can overshoot."""
     found: F32 = np.minimum(np.maximum(variable[:, ::2], _LOWEST), _HIGHEST)
     return found

@@ -49,7 +49,7 @@ class BanditSettings(ModelOptions):
     def kind(self) -> str:
         return "bandit"
 
-    def identity(self) -> dict[str, Any]:
+    def identity_settings(self) -> dict[str, Any]:
         return {"kind": self.kind, "item": self.item, "context_size": self.context_size}
 
     def table_widths(self) -> Mapping[str, int]:

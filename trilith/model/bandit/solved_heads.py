@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _MOST_FLOATS = 1 << 25
 
 
-class SolvedHeads:
+class SolvedHeadCache:
     """The means and covariances of recently used heads. The cache never changes a result. Not thread-safe.
 
     solved: float32[slots, 1 + size, size]; see kernels.posterior.
@@ -30,7 +30,7 @@ class SolvedHeads:
         self._work = np.empty((size + 1, size + 1))
         self._allocate(0)
 
-    def slots(self, keys: Sequence[int], parts: Sequence[F32], priors: F32) -> I64:
+    def solve_heads(self, keys: Sequence[int], parts: Sequence[F32], priors: F32) -> I64:
         """Solve the heads that have changed, and return the index of each head in `solved`.
 
         keys: A distinct key for each head. parts: Their rows, in consecutive arrays. priors: float32[u, size].
@@ -39,7 +39,7 @@ class SolvedHeads:
         slots = np.array([known.setdefault(key, len(known)) for key in keys], np.int64)
         if len(known) > most:
             known.clear()
-            return self.slots(keys, parts, priors)
+            return self.solve_heads(keys, parts, priors)
         if len(known) > len(self.solved):
             self._allocate(min(2 * len(known), most))
         begin = 0

@@ -31,7 +31,7 @@ def nulls(column: Column) -> Bool:
     return mask
 
 
-def filled_words(column: Column) -> I64:
+def filled_int64(column: Column) -> I64:
     """Convert an integer column to read-only int64[n], with 0 for null. uint64 values keep their bits."""
     whole: Any = column.fill_null(0) if column.null_count else column
     unsigned = pt.is_unsigned_integer(column.type)
@@ -41,7 +41,7 @@ def filled_words(column: Column) -> I64:
     return words
 
 
-def filled_floats(column: Column) -> F64:
+def to_float64_filled(column: Column) -> F64:
     """Convert a numeric column to float64[n], with NaN for null. Do not modify it: it may be a view."""
     whole: Any = column
     if pt.is_integer(column.type) and not column.null_count:
@@ -64,7 +64,7 @@ def text_buffers(column: Column) -> tuple[I32, U8]:
     return starts, text
 
 
-def take(column: Column, rows: I64) -> Column:
+def take_rows(column: Column, rows: I64) -> Column:
     """Select rows (int64[k]) from a column. The index -1 gives null."""
     absent = rows < 0
     index: Any = pa.array(rows, mask=absent) if absent.any() else pa.array(rows)
@@ -72,7 +72,7 @@ def take(column: Column, rows: I64) -> Column:
     return taken
 
 
-def dictionary(column: Column) -> tuple[Column, I64]:
+def dictionary_encode(column: Column) -> tuple[Column, I64]:
     """Return a column's distinct values and each row's index among them (int64[n], -1 for null)."""
     encoded: Any = column if isinstance(column, pa.DictionaryArray) else column.dictionary_encode()
     codes: Any = encoded.indices
@@ -82,7 +82,7 @@ def dictionary(column: Column) -> tuple[Column, I64]:
     return encoded.dictionary, numbers
 
 
-def plain(column: Column) -> Column:
+def simplify(column: Column) -> Column:
     """Convert a column to its simplest Arrow type, such as string for all string types.
 
     Dictionary and run-end encodings are decoded. UUIDs become 36-character strings, and other extension types
@@ -93,16 +93,17 @@ def plain(column: Column) -> Column:
         return column
     whole: Any = column
     if pt.is_dictionary(kind):
-        return plain(whole.cast(kind.value_type))
+        return simplify(whole.cast(kind.value_type))
     if pt.is_run_end_encoded(kind):
-        return plain(pc.call_function("run_end_decode", [column]))
+        return simplify(pc.call_function("run_end_decode", [column]))
     if isinstance(kind, pa.UuidType):
         texts = [
-            None if value is None else str(uuid.UUID(bytes=value)) for value in _storage(whole)
+            None if value is None else str(uuid.UUID(bytes=value))
+            for value in _storage_values(whole)
         ]
         return pa.array(texts, pa.string())
     if isinstance(kind, pa.BaseExtensionType):
-        return plain(whole.storage)
+        return simplify(whole.storage)
     if pt.is_large_string(kind) or pt.is_string_view(kind):
         text: Column = column.cast(pa.string())
         return text
@@ -112,13 +113,13 @@ def plain(column: Column) -> Column:
     return column
 
 
-def _storage(column: Any) -> list[Any]:
+def _storage_values(column: Any) -> list[Any]:
     values: list[Any] = column.storage.to_pylist()
     return values
 
 
 @dataclass(frozen=True, slots=True)
-class Lists:
+class ListColumn:
     """A column of n lists, where list i is values[offsets[i]:offsets[i + 1]]. Null is an empty list."""
 
     offsets: I64
@@ -142,19 +143,19 @@ def is_list(kind: pa.DataType) -> bool:
     )
 
 
-def lists_of(column: Column) -> Lists:
+def as_lists(column: Column) -> ListColumn:
     """Convert a column to lists. A scalar becomes a list of one value."""
     offsets = np.zeros(len(column) + 1, np.int64)
-    whole: Any = plain(column)
+    whole: Any = simplify(column)
     if is_list(whole.type):
         lengths: Any = pc.call_function("list_value_length", [whole])
         np.cumsum(lengths.fill_null(0).to_numpy(), out=offsets[1:])
-        return Lists(offsets, plain(whole.flatten()))
+        return ListColumn(offsets, simplify(whole.flatten()))
     np.cumsum(~nulls(whole), out=offsets[1:])
-    return Lists(offsets, whole.drop_null() if whole.null_count else whole)
+    return ListColumn(offsets, whole.drop_null() if whole.null_count else whole)
 
 
-def empty_text(column: Column) -> Bool:
+def empty_text_mask(column: Column) -> Bool:
     """Return a bool[n] mask of the nulls and empty strings in a string column."""
     zero: Any = pa.scalar(0, pa.int32())
     lengths: Any = pc.call_function("binary_length", [column])
@@ -165,8 +166,8 @@ def empty_text(column: Column) -> Bool:
 
 def empty_as_null(column: Column) -> Column:
     """Replace the empty strings in a string column with null."""
-    empty = empty_text(column)
-    return without(column, empty) if empty.any() else column
+    empty = empty_text_mask(column)
+    return nullify_where(column, empty) if empty.any() else column
 
 
 def trimmed(column: Column) -> Column:
@@ -175,28 +176,28 @@ def trimmed(column: Column) -> Column:
     return empty_as_null(bare)
 
 
-def castable(column: Column, to: pa.DataType, pattern: str) -> tuple[Column, Bool | None]:
+def cast_or_null(column: Column, to: pa.DataType, pattern: str) -> tuple[Column, Bool | None]:
     """Cast a string column, with null for values that fail, and return it with a mask of the failures.
 
     The mask is bool[n], or None if all values succeed, which takes a single cast. Otherwise, values that do
     not match `pattern` (RE2) fail at once and the rest are bisected, because failed casts are expensive.
     """
-    whole = _cast(column, to)
+    whole = _try_cast(column, to)
     if whole is not None:
         return whole, None
     like: Any = pc.call_function(
         "match_substring_regex", [column], pc.MatchSubstringOptions(pattern)
     )
     failed: Bool = ~like.fill_null(True).to_numpy(zero_copy_only=False)
-    rest = without(column, failed)
-    cast = _cast(rest, to)
+    rest = nullify_where(column, failed)
+    cast = _try_cast(rest, to)
     if cast is None:
         _mark_failures(rest, to, 0, failed)
-        cast = without(column, failed).cast(to)
+        cast = nullify_where(column, failed).cast(to)
     return cast, failed
 
 
-def without(column: Column, mask: Bool) -> Column:
+def nullify_where(column: Column, mask: Bool) -> Column:
     """Replace the column's values with null where `mask` is True."""
     chosen: Any = pa.array(mask)
     nothing: Any = pa.scalar(None, column.type)
@@ -209,16 +210,16 @@ def _mark_failures(column: Column, to: pa.DataType, start: int, failed: Bool) ->
     n = len(column)
     if n <= _HALVE_ABOVE:
         for i in range(n):
-            failed[start + i] |= _cast(column.slice(i, 1), to) is None
+            failed[start + i] |= _try_cast(column.slice(i, 1), to) is None
         return
     half = n // 2
     for begin, length in ((0, half), (half, n - half)):
         part = column.slice(begin, length)
-        if _cast(part, to) is None:
+        if _try_cast(part, to) is None:
             _mark_failures(part, to, start + begin, failed)
 
 
-def _cast(column: Column, to: pa.DataType) -> Column | None:
+def _try_cast(column: Column, to: pa.DataType) -> Column | None:
     try:
         cast: Column = column.cast(to)
     except pa.ArrowInvalid:

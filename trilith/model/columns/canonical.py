@@ -38,7 +38,7 @@ def canonical_text(text: str) -> str:
     if whole is not None:
         return "0" if whole[1] == "-0" else whole[1]
     if _EXPONENT.fullmatch(text) and math.isfinite(float(text)):
-        return text_of(float(text)) or text
+        return as_string(float(text)) or text
     return BOOLEANS.get(text, text)
 
 
@@ -47,7 +47,7 @@ def is_integer_text(canonical: str) -> bool:
     return _WHOLE.fullmatch(canonical) is not None
 
 
-def text_of(value: object) -> str | None:
+def as_string(value: object) -> str | None:
     """Convert a Python value to its canonical string. Strings are returned unchanged.
 
     Returns None for None, NaN and NaT. Raises TypeError for an unsupported type, and UnicodeDecodeError for
@@ -58,7 +58,7 @@ def text_of(value: object) -> str | None:
     if isinstance(value, bool | np.bool_):
         return "true" if value else "false"
     if isinstance(value, int | np.integer):
-        return _whole_digits(int(value))
+        return _integer_digits(int(value))
     if isinstance(value, float | np.floating | Decimal):
         return _number_text(value)
     if isinstance(value, datetime):
@@ -79,10 +79,10 @@ def _number_text(value: float | np.floating | Decimal) -> str | None:
     if number in (float("inf"), float("-inf")):
         return repr(number)
     whole = int(value)
-    return _whole_digits(whole) if whole == value else repr(number)
+    return _integer_digits(whole) if whole == value else repr(number)
 
 
-def _whole_digits(value: float) -> str:
+def _integer_digits(value: float) -> str:
     # Use Decimal, because Python does not print an int with more than 4,300 digits.
     return format(Decimal(int(value)), "f")
 

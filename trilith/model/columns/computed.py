@@ -17,8 +17,13 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.columns.missing import USUAL_MISSING
-from trilith.model.columns.plain_values import number_lists, numbers_given, text_lists, texts_given
-from trilith.model.columns.values import unified
+from trilith.model.columns.plain_values import (
+    column_to_numbers,
+    column_to_strings,
+    number_lists,
+    string_lists,
+)
+from trilith.model.columns.values import unify_types
 from trilith.model.errors import FeatureError
 
 if TYPE_CHECKING:
@@ -26,7 +31,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import Bool
     from trilith.model.columns.arrow import Column
-    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.columns.missing import MissingStrings
 
 # The number of rows computed twice to check that a function is deterministic.
 _REQUESTED_TWICE = 256
@@ -50,31 +55,31 @@ class ComputedColumn:
     of: Mapping[str, Kind]
 
     @property
-    def failures(self) -> str:
+    def error_column(self) -> str:
         """The name of the extra column that holds each row's error if the function fails on any row."""
         return f"function of {self.name}"
 
-    def failed(self, columns: pa.RecordBatch) -> Mapping[str, Bool]:
+    def failure_masks(self, columns: pa.RecordBatch) -> Mapping[str, Bool]:
         """Return a bool[n] mask of the rows on which the function failed, for each exception type."""
-        if self.failures not in columns.schema.names:
+        if self.error_column not in columns.schema.names:
             return {}
-        reported = columns.column(self.failures).to_pylist()
+        reported = columns.column(self.error_column).to_pylist()
         raised = np.array([text and text.partition(":")[0] for text in reported], object)
         return {kind: raised == kind for kind in sorted(set(raised.tolist()) - {None})}
 
     def compute(
-        self, columns: Mapping[str, Column], size: int, missing: MissingTexts
+        self, columns: Mapping[str, Column], size: int, missing: MissingStrings
     ) -> tuple[Column, Column | None]:
         """Compute `size` rows, and return the column and a column of errors (None if no row failed).
 
         An input column with a single value is broadcast to all rows.
         Raises FeatureError if the function returns the wrong number of values.
         """
-        given = [_given(columns[name], kind, size, missing) for name, kind in self.of.items()]
+        given = [_to_argument(columns[name], kind, size, missing) for name, kind in self.of.items()]
         parts: list[Column] = []
         failures: list[str | None] = []
         self._compute(given, size, parts, failures)
-        column: Any = pa.concat_arrays(unified(parts)) if len(parts) > 1 else parts[0]
+        column: Any = pa.concat_arrays(unify_types(parts)) if len(parts) > 1 else parts[0]
         return column, pa.array(failures, pa.string()) if any(failures) else None
 
     def _compute(
@@ -103,11 +108,11 @@ class ComputedColumn:
         parts.append(column)
 
 
-def with_computed(
+def add_computed_columns(
     computed: Sequence[ComputedColumn],
     batch: pa.RecordBatch,
     shared: pa.RecordBatch | None = None,
-    missing: MissingTexts = USUAL_MISSING,
+    missing: MissingStrings = USUAL_MISSING,
 ) -> tuple[pa.RecordBatch, pa.RecordBatch | None]:
     """Add the computed columns to the per-row columns `batch` and the one-row columns `shared`.
 
@@ -122,7 +127,7 @@ def with_computed(
             raise FeatureError(column.name, f"column {absent[0]!r} is missing")
         if shared is not None and all(name in of_all for name in column.of):
             found = column.compute({name: shared.column(name) for name in column.of}, 1, missing)
-            shared = _replaced(shared, column, *found)
+            shared = _set_computed_column(shared, column, *found)
             continue
         columns: dict[str, Any] = {}
         for name in column.of:
@@ -130,14 +135,16 @@ def with_computed(
                 columns[name] = batch.column(name)
             elif shared is not None:
                 columns[name] = shared.column(name)
-        batch = _replaced(batch, column, *column.compute(columns, batch.num_rows, missing))
+        batch = _set_computed_column(
+            batch, column, *column.compute(columns, batch.num_rows, missing)
+        )
     return batch, shared
 
 
 def nondeterministic_columns(
     computed: Sequence[ComputedColumn],
     columns: pa.RecordBatch,
-    missing: MissingTexts = USUAL_MISSING,
+    missing: MissingStrings = USUAL_MISSING,
 ) -> list[str]:
     """Return the computed columns whose functions give different values when called twice on the same rows.
 
@@ -154,7 +161,7 @@ def nondeterministic_columns(
             again = column.compute(given, rows.num_rows, missing)
             if not _are_same(first[0].to_pylist(), again[0].to_pylist()):
                 found.append(column.name)
-            rows = _replaced(rows, column, *first)
+            rows = _set_computed_column(rows, column, *first)
     return found
 
 
@@ -176,7 +183,7 @@ def _are_same(first: Any, other: Any) -> bool:
     return bool(first == other)
 
 
-def imported(path: str, folder: Path) -> Callable[..., Any]:
+def import_function(path: str, folder: Path) -> Callable[..., Any]:
     """Import the function "module:name", also searching the job file's directory.
 
     Raises FeatureError if there is no such function.
@@ -184,9 +191,9 @@ def imported(path: str, folder: Path) -> Callable[..., Any]:
     module, colon, name = path.partition(":")
     if not (module and colon and name):
         raise FeatureError(path, "not a valid function reference; write MODULE:NAME")
-    from trilith.base.collector import collect_at_exit
+    from trilith.base.collector import enable_gc_at_exit
 
-    collect_at_exit()
+    enable_gc_at_exit()
     sys.path.insert(0, str(folder))
     try:
         found: Any = importlib.import_module(module)
@@ -202,7 +209,7 @@ def imported(path: str, folder: Path) -> Callable[..., Any]:
     return function
 
 
-def other_source(path: str, folder: Path) -> Path | None:
+def conflicting_source_path(path: str, folder: Path) -> Path | None:
     """Return the path of the imported module if its source differs from the copy in `folder`, else None."""
     module = path.partition(":")[0]
     own, known = (
@@ -214,27 +221,27 @@ def other_source(path: str, folder: Path) -> Path | None:
     return None if own.read_bytes() == Path(known).read_bytes() else Path(known)
 
 
-def _given(column: Column, kind: Kind, size: int, missing: MissingTexts) -> Any:
+def _to_argument(column: Column, kind: Kind, size: int, missing: MissingStrings) -> Any:
     """Convert an Arrow column to the argument of a user function, repeating a single value `size` times."""
     repeated = size if len(column) == 1 else 1
     match kind:
         case "text":
-            return texts_given(column) * repeated
+            return column_to_strings(column) * repeated
         case "texts":
-            return text_lists(column) * repeated
+            return string_lists(column) * repeated
         case "numbers":
             return number_lists(column, missing) * repeated
-    values = numbers_given(column, missing)
+    values = column_to_numbers(column, missing)
     if isinstance(values, list):
         return values * repeated
     return np.repeat(values, repeated) if repeated > 1 else values
 
 
-def _replaced(
+def _set_computed_column(
     batch: pa.RecordBatch, computed: ComputedColumn, column: Column, failures: Column | None
 ) -> pa.RecordBatch:
     columns = dict(zip(batch.schema.names, batch.columns, strict=True))
     columns[computed.name] = column
     if failures is not None:
-        columns[computed.failures] = failures
+        columns[computed.error_column] = failures
     return pa.RecordBatch.from_pydict(columns)

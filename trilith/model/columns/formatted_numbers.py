@@ -30,14 +30,14 @@ _COMMA_LAST = re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+,\d*")
 _DOUBTFUL = re.compile(r"\(?[+-]?\d+(?:[,' _\u00a0\u202f]\d+)*(?:\.\d*)?[-)]?")
 
 
-def numbers_written(column: Column) -> F64:
+def parse_formatted_numbers(column: Column) -> F64:
     """Parse a string column of formatted numbers as float64[n], with NaN for invalid or ambiguous ones."""
     texts = column.to_pylist()
-    read = {text: number_written(text) for text in set(texts) if text}
+    read = {text: parse_formatted_number(text) for text in set(texts) if text}
     return np.array([read.get(text) for text in texts], np.float64)
 
 
-def ambiguous_numbers(column: Column, among: Bool) -> Bool:
+def ambiguous_number_mask(column: Column, among: Bool) -> Bool:
     """Return a mask of the rows in `among` (bool[n]) that hold an ambiguous number."""
     found = np.zeros(len(among), np.bool_)
     for row in np.flatnonzero(among).tolist():
@@ -46,9 +46,9 @@ def ambiguous_numbers(column: Column, among: Bool) -> Bool:
     return found
 
 
-def number_written(text: str) -> float | None:
+def parse_formatted_number(text: str) -> float | None:
     """Parse a formatted number, or return None if it is invalid or ambiguous."""
-    plain = _in_ascii(text)
+    plain = _to_ascii_digits(text)
     share = plain.endswith("%")
     sign = plain[:1] if plain[:1] in ("-", "+") else ""
     bare = plain[len(sign) :].removesuffix("%").strip()
@@ -71,12 +71,12 @@ def number_written(text: str) -> float | None:
 
 
 def is_ambiguous_number(text: str) -> bool:
-    """Return whether a string that number_written() rejected looks like an ambiguous number."""
-    plain = _in_ascii(text).strip("%" + _CURRENCIES).strip()
+    """Return whether a string that parse_formatted_number() rejected looks like an ambiguous number."""
+    plain = _to_ascii_digits(text).strip("%" + _CURRENCIES).strip()
     return _DOUBTFUL.fullmatch(plain) is not None
 
 
-def _in_ascii(text: str) -> str:
+def _to_ascii_digits(text: str) -> str:
     """Convert decimal digits of any script to ASCII. Superscripts and fractions are unchanged."""
     bare = text.strip().translate(_SIGNS)
     if bare.isascii():

@@ -17,8 +17,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.model.columns.arrow import Lists, lists_of, text_buffers
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.arrow import ListColumn, as_lists, text_buffers
+from trilith.model.columns.canonical import as_string
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -52,31 +52,35 @@ _CUT = "..."
 _MISSING = frozenset({"None", "null", "NULL", "nan", "NaN", "NaT", "<NA>"})
 
 
-class Parts(NamedTuple):
+class ParsedLists(NamedTuple):
     """The values parsed from n strings, and a bool[n] mask of the malformed lists (None if there are none)."""
 
-    lists: Lists
+    lists: ListColumn
     broken: Bool | None = None
 
 
-def parts_of(column: Column, separator: str | None, *, in_lists: bool = False) -> Parts | None:
+def split_values(
+    column: Column, separator: str | None, *, in_lists: bool = False
+) -> ParsedLists | None:
     """Split each string of a column into its values, or return None if every string is a single value.
 
     separator: The delimiter, if any. Whitespace around split values is removed, and null is an empty list.
     in_lists: The strings are list elements themselves, so a malformed bracketed list counts as one value.
     """
-    found = lists_in(column, separator, in_lists=in_lists)
+    found = parse_lists(column, separator, in_lists=in_lists)
     if found is None:
-        return None if separator is None else Parts(_split(column, separator))
+        return None if separator is None else ParsedLists(_split_on_separator(column, separator))
     if separator is None:
         return found
-    parts = _split(found.lists.values, separator)
-    return Parts(Lists(parts.offsets[found.lists.offsets], parts.values), found.broken)
+    parts = _split_on_separator(found.lists.values, separator)
+    return ParsedLists(ListColumn(parts.offsets[found.lists.offsets], parts.values), found.broken)
 
 
-def lists_in(column: Column, separator: str | None, *, in_lists: bool = False) -> Parts | None:
+def parse_lists(
+    column: Column, separator: str | None, *, in_lists: bool = False
+) -> ParsedLists | None:
     """Parse strings such as "['a', 'b']" into lists. Return None if no string looks like a list."""
-    data = _bytes_of(column)
+    data = _column_bytes(column)
     if not any(sign in data for sign in _BRACKETS):
         return None
     found: Any = pc.call_function(
@@ -85,26 +89,28 @@ def lists_in(column: Column, separator: str | None, *, in_lists: bool = False) -
     perhaps: Bool = found.fill_null(False).to_numpy(zero_copy_only=False)
     if not perhaps.any():
         return None
-    return _with_lists(column, separator, perhaps, in_lists=in_lists)
+    return _parse_lists(column, separator, perhaps, in_lists=in_lists)
 
 
-def _bytes_of(column: Column) -> bytes:
+def _column_bytes(column: Column) -> bytes:
     if not len(column):
         return b""
     starts, text = text_buffers(column)
     return text[starts[0] : starts[-1]].tobytes()
 
 
-def _split(column: Column, separator: str) -> Lists:
-    parts = lists_of(pc.split_pattern(column, separator))
-    data = _bytes_of(column)
+def _split_on_separator(column: Column, separator: str) -> ListColumn:
+    parts = as_lists(pc.split_pattern(column, separator))
+    data = _column_bytes(column)
     if not any(sign in data for sign in _BLANKS):
         return parts
     trimmed: Column = pc.call_function("utf8_trim_whitespace", [parts.values])
-    return Lists(parts.offsets, trimmed)
+    return ListColumn(parts.offsets, trimmed)
 
 
-def _with_lists(column: Column, separator: str | None, perhaps: Bool, *, in_lists: bool) -> Parts:
+def _parse_lists(
+    column: Column, separator: str | None, perhaps: Bool, *, in_lists: bool
+) -> ParsedLists:
     """Parse the strings flagged in `perhaps` as lists, each distinct string only once."""
     broken = np.zeros(len(column), np.bool_)
     known: dict[str, Sequence[str | None] | None] = {}
@@ -119,17 +125,17 @@ def _with_lists(column: Column, separator: str | None, perhaps: Bool, *, in_list
             flat.append(text)
             continue
         if text not in known:
-            read = listed(text, separator)
+            read = parse_bracketed_list(text, separator)
             known[text] = (text,) if read is None and in_lists else read
         values = known[text]
         broken[row] = values is None
         flat += values or ()
         lengths[row] = len(values or ())
-    lists = Lists(np.append(0, np.cumsum(lengths)), pa.array(flat, pa.string()))
-    return Parts(lists, broken if broken.any() else None)
+    lists = ListColumn(np.append(0, np.cumsum(lengths)), pa.array(flat, pa.string()))
+    return ParsedLists(lists, broken if broken.any() else None)
 
 
-def listed(text: str, separator: str | None) -> Sequence[str | None] | None:
+def parse_bracketed_list(text: str, separator: str | None) -> Sequence[str | None] | None:
     """Parse a bracketed list. Return (text,) if it is not a list, or None if it is a malformed list."""
     bare = text.strip()
     while around := _AROUND.fullmatch(bare):
@@ -145,22 +151,22 @@ def listed(text: str, separator: str | None) -> Sequence[str | None] | None:
     if bare[0] == "{" and _OBJECT.match(inside):
         return (text,) if separator is None else None
     if inside[0] in _CLOSING:
-        return _nested(bare) or (text,)
-    values = _quoted(inside)
+        return _flatten_nested_lists(bare) or (text,)
+    values = _parse_quoted_values(inside)
     if values is not None:
         is_plain = bare[0] == "(" and len(values) == 1 and not begins_quoted
         return (text,) if is_plain else None if _CUT in values else values
     splits = separator is not None and separator.strip() in ("", ",")
     if bare[0] == "{" and '"' in inside:  # PostgreSQL quotes only what needs it
-        return _unquoted(inside, ",")
+        return _parse_unquoted(inside, ",")
     if begins_quoted:
         return None
     if splits and bare[0] != "(":
-        return _unquoted(inside, "," if bare[0] == "{" else separator or ",") or (text,)
+        return _parse_unquoted(inside, "," if bare[0] == "{" else separator or ",") or (text,)
     return (text,)
 
 
-def _nested(text: str) -> list[str | None] | None:
+def _flatten_nested_lists(text: str) -> list[str | None] | None:
     """Flatten nested lists into their values. Return None if the text is anything else."""
     try:
         found: Any = ast.literal_eval(_NULL.sub("None", text))
@@ -175,11 +181,11 @@ def _nested(text: str) -> list[str | None] | None:
         elif isinstance(item, dict):
             return None
         else:
-            values.append(text_of(item))
+            values.append(as_string(item))
     return values
 
 
-def _quoted(inside: str) -> list[str | None] | None:
+def _parse_quoted_values(inside: str) -> list[str | None] | None:
     """Parse list contents made of quoted strings, numbers and null words. Return None otherwise."""
     found: list[str | None] = []
     at = 0
@@ -190,18 +196,18 @@ def _quoted(inside: str) -> list[str | None] | None:
         quoted = match["quoted"] or match["quoted_within"]
         plain = match["bare"] or match["bare_within"]
         if quoted is not None:
-            found.append(_without_quotes(quoted))
+            found.append(_unquote(quoted))
         elif plain is not None:
             is_point = plain[-1] == "." and plain != _CUT  # NumPy writes 1.0 as "1."
             found.append(None if plain in _MISSING else plain[:-1] if is_point else plain)
         else:
             numbers = [int(number) for number in match["date"].split(",")]
-            found.append(text_of(datetime(*numbers, tzinfo=UTC)))  # type: ignore[misc, arg-type]
+            found.append(as_string(datetime(*numbers, tzinfo=UTC)))  # type: ignore[misc, arg-type]
         at = match.end()
     return found
 
 
-def _unquoted(inside: str, separator: str) -> list[str | None] | None:
+def _parse_unquoted(inside: str, separator: str) -> list[str | None] | None:
     """Parse list contents whose values are quoted only if necessary. Return None if they are malformed."""
     if not separator.strip():
         words = [word.strip(",") for word in inside.split()]
@@ -213,12 +219,12 @@ def _unquoted(inside: str, separator: str) -> list[str | None] | None:
         if match is None:
             return None
         plain = (match[2] or "").strip()
-        found.append(_without_quotes(match[1]) if match[1] is not None else plain)
+        found.append(_unquote(match[1]) if match[1] is not None else plain)
         at = match.end()
     return found
 
 
-def _without_quotes(quoted: str) -> str:
+def _unquote(quoted: str) -> str:
     """Remove the quotes from a string and decode its JSON or Python escapes."""
     if "\\" not in quoted:
         return quoted[1:-1]

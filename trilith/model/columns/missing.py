@@ -33,7 +33,7 @@ PLACEHOLDERS = (
 
 
 @dataclass(frozen=True)
-class MissingTexts:
+class MissingStrings:
     """The strings that are treated as missing values, in addition to the empty string and NaN.
 
     texts: Markers for every column. They match by value, so "-1" also matches the integer -1.
@@ -52,4 +52,4 @@ class MissingTexts:
         return self._hash
 
 
-USUAL_MISSING = MissingTexts()
+USUAL_MISSING = MissingStrings()

@@ -12,32 +12,32 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.model.columns.arrow import (
-    castable,
+    cast_or_null,
     empty_as_null,
-    filled_floats,
+    nullify_where,
     nulls,
-    plain,
-    take,
+    simplify,
+    take_rows,
     text_buffers,
+    to_float64_filled,
     trimmed,
-    without,
 )
-from trilith.model.columns.formatted_numbers import numbers_written
+from trilith.model.columns.formatted_numbers import parse_formatted_numbers
 from trilith.model.columns.missing import USUAL_MISSING
-from trilith.model.columns.values import texts
-from trilith.model.kernels.numbers import decimals
+from trilith.model.columns.values import as_strings
+from trilith.model.kernels.numbers import parse_decimals
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, Bool
     from trilith.model.columns.arrow import Column
-    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.columns.missing import MissingStrings
 
 # The strings that Arrow parses as float64, including NaN and infinity.
 _NUMBER = r"(?i)^[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|nan|inf|infinity)$"
 
 
 @dataclass(frozen=True, slots=True)
-class Numbers:
+class NumericColumn:
     """A column as read-only float64[n] values, with NaN where a value is missing or invalid.
 
     unreadable: A bool[n] mask of the values that are not numbers, or None. Values may be infinite.
@@ -47,84 +47,86 @@ class Numbers:
     unreadable: Bool | None = None
 
     @property
-    def missing(self) -> Bool:
+    def missing_mask(self) -> Bool:
         """bool[n], True where there is no value."""
         absent: Bool = np.isnan(self.values)
         return absent if self.unreadable is None else absent & ~self.unreadable
 
 
-def numbers_of(column: Column, missing: MissingTexts = USUAL_MISSING) -> Numbers:
+def parse_numbers(column: Column, missing: MissingStrings = USUAL_MISSING) -> NumericColumn:
     """Convert a column of integers, floats, decimals, booleans or strings to float64.
 
     Null, NaN, the empty string and missing-value markers are missing. Booleans become 0 or 1, also as
     strings. Surrounding whitespace is ignored, and unambiguous formatted numbers are parsed
     (model.columns.formatted_numbers).
     """
-    column = plain(column)
+    column = simplify(column)
     kind = column.type
     if pt.is_string(kind) or pt.is_binary(kind):
-        numbers = _of_text(column, missing)
+        numbers = _parse_string_column(column, missing)
     elif pt.is_integer(kind) or pt.is_floating(kind) or pt.is_decimal(kind):
-        numbers = Numbers(filled_floats(column))
+        numbers = NumericColumn(to_float64_filled(column))
     elif pt.is_boolean(kind) or pt.is_null(kind):
         narrow: Any = column.cast(pa.int8())
-        numbers = Numbers(filled_floats(narrow))
+        numbers = NumericColumn(to_float64_filled(narrow))
     else:
-        return Numbers(np.full(len(column), np.nan), ~nulls(column))
+        return NumericColumn(np.full(len(column), np.nan), ~nulls(column))
     spelled = _missing_values(missing)
     if spelled:
         absent = np.isin(numbers.values, spelled)
-        return Numbers(np.where(absent, np.nan, numbers.values), numbers.unreadable)
+        return NumericColumn(np.where(absent, np.nan, numbers.values), numbers.unreadable)
     return numbers
 
 
-def floats_of_text(column: Column, missing: MissingTexts) -> tuple[Column, Bool | None]:
+def parse_float_strings(column: Column, missing: MissingStrings) -> tuple[Column, Bool | None]:
     """Parse a string column as float64 with null for failures, and return a mask of those (or None)."""
     bare = trimmed(column)
-    absent: Any = pc.is_in(bare, value_set=_missing_texts(missing))
+    absent: Any = pc.is_in(bare, value_set=_missing_value_strings(missing))
     mask: Bool = absent.to_numpy(zero_copy_only=False)
-    return castable(without(bare, mask) if mask.any() else bare, pa.float64(), _NUMBER)
+    return cast_or_null(nullify_where(bare, mask) if mask.any() else bare, pa.float64(), _NUMBER)
 
 
-def _of_text(column: Column, missing: MissingTexts) -> Numbers:
+def _parse_string_column(column: Column, missing: MissingStrings) -> NumericColumn:
     """Parse a string or binary column. Only values that are not plain decimals take the slow path."""
     n = len(column)
     if n == 0 or not pt.is_string(column.type):
-        return _of_odd_text(column, missing)
+        return _parse_irregular_strings(column, missing)
     values = np.empty(n, np.float64)
     other = np.empty(n, np.bool_)
-    others = decimals(*text_buffers(column), values, other)
+    others = parse_decimals(*text_buffers(column), values, other)
     if others == n:
-        return _of_odd_text(column, missing)
+        return _parse_irregular_strings(column, missing)
     if column.null_count:  # the text buffer of a null need not be empty
         absent = nulls(column)
         values[absent] = np.nan
         other &= ~absent
     if not others:
-        return Numbers(values)
+        return NumericColumn(values)
     rows = np.flatnonzero(other)
-    odd = _of_odd_text(take(column, rows), missing)
+    odd = _parse_irregular_strings(take_rows(column, rows), missing)
     values[rows] = odd.values
     if odd.unreadable is None:
-        return Numbers(values)
+        return NumericColumn(values)
     other[rows] = odd.unreadable
-    return Numbers(values, other)
+    return NumericColumn(values, other)
 
 
-def _of_odd_text(column: Column, missing: MissingTexts) -> Numbers:
+def _parse_irregular_strings(column: Column, missing: MissingStrings) -> NumericColumn:
     failed = None
     try:
         numbers: Column = empty_as_null(column).cast(pa.float64())
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
-        column, undecodable = texts(column)
-        numbers, failed = floats_of_text(column, missing)
+        column, undecodable = as_strings(column)
+        numbers, failed = parse_float_strings(column, missing)
         if failed is not None:
-            return _with_odd_words(column, filled_floats(numbers), failed, undecodable)
+            return _parse_special_words(column, to_float64_filled(numbers), failed, undecodable)
         failed = undecodable
-    return Numbers(filled_floats(numbers), failed)
+    return NumericColumn(to_float64_filled(numbers), failed)
 
 
-def _with_odd_words(column: Column, values: F64, failed: Bool, undecodable: Bool | None) -> Numbers:
+def _parse_special_words(
+    column: Column, values: F64, failed: Bool, undecodable: Bool | None
+) -> NumericColumn:
     lower: Any = pc.call_function("utf8_lower", [trimmed(column)])
     for word, number in (("true", 1.0), ("false", 0.0)):
         said: Any = pc.equal(lower, pa.scalar(word)).fill_null(False)
@@ -132,19 +134,19 @@ def _with_odd_words(column: Column, values: F64, failed: Bool, undecodable: Bool
         values = np.where(found, number, values)
         failed = failed & ~found
     rows = np.flatnonzero(failed)
-    written = numbers_written(take(column, rows))
+    written = parse_formatted_numbers(take_rows(column, rows))
     values, failed = values.copy(), failed.copy()
     values[rows], failed[rows] = written, np.isnan(written)
-    return Numbers(values, failed if undecodable is None else failed | undecodable)
+    return NumericColumn(values, failed if undecodable is None else failed | undecodable)
 
 
 @cache
-def _missing_texts(missing: MissingTexts) -> Column:
+def _missing_value_strings(missing: MissingStrings) -> Column:
     return pa.array([*missing.texts, *missing.in_numbers], pa.string())
 
 
 @cache
-def _missing_values(missing: MissingTexts) -> tuple[float, ...]:
+def _missing_values(missing: MissingStrings) -> tuple[float, ...]:
     """Return the numbers configured as missing values. By default there are none."""
-    numbers, _ = castable(_missing_texts(missing), pa.float64(), _NUMBER)
+    numbers, _ = cast_or_null(_missing_value_strings(missing), pa.float64(), _NUMBER)
     return tuple(value for value in numbers.to_pylist() if value is not None and value == value)

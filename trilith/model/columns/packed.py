@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.model.columns.values import unified
+from trilith.model.columns.values import unify_types
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -31,12 +31,12 @@ def packed_name(members: Sequence[str]) -> str:
     return _PREFIX + json.dumps(list(members), separators=(",", ":"))
 
 
-def members_of(name: str) -> tuple[str, ...]:
+def packed_members(name: str) -> tuple[str, ...]:
     """Return the statistics in the column with this name, or () if it is not a packed column."""
-    return _parsed(name) if name.startswith(_PREFIX) else ()
+    return _parse_member_names(name) if name.startswith(_PREFIX) else ()
 
 
-def pack(values: F32) -> Column:
+def pack_column(values: F32) -> Column:
     """Convert float32[n, k] to a packed column."""
     rows, width = values.shape
     offsets = np.arange(rows + 1, dtype=np.int32) * np.int32(width * _FLOAT.itemsize)
@@ -45,7 +45,7 @@ def pack(values: F32) -> Column:
     return pa.Array.from_buffers(pa.binary(), rows, buffers)
 
 
-def unpack(column: Column, width: int) -> tuple[F32, Bool]:
+def unpack_column(column: Column, width: int) -> tuple[F32, Bool]:
     """Return the values of a packed column's valid rows (float32[m, width]), and a mask of those rows.
 
     A row is not valid if it is null, or is not `width` numbers. The values may be a read-only view.
@@ -63,41 +63,43 @@ def unpack(column: Column, width: int) -> tuple[F32, Bool]:
     if not count:
         return np.empty((0, width), np.float32), is_valid
     if offsets[-1] - offsets[0] != count * _FLOAT.itemsize:
-        return unpack(column.filter(pa.array(is_valid)), width)[0], is_valid
+        return unpack_column(column.filter(pa.array(is_valid)), width)[0], is_valid
     return np.frombuffer(buffers[2], _FLOAT, count, int(offsets[0])).reshape(-1, width), is_valid
 
 
 def member_column(name: str, column: Column, member: str) -> Column:
     """Return one statistic of the packed column `name`, with null where a row has none."""
-    members = members_of(name)
-    values, is_valid = unpack(column, len(members))
+    members = packed_members(name)
+    values, is_valid = unpack_column(column, len(members))
     found = np.zeros(len(column), np.float32)
     found[is_valid] = values[:, members.index(member)]
     numbers: Column = pa.array(found, mask=None if is_valid.all() else ~is_valid)
     return numbers
 
 
-def unpacked(records: pa.RecordBatch) -> pa.RecordBatch:
+def unpack_columns(records: pa.RecordBatch) -> pa.RecordBatch:
     """Replace each packed column with one column per statistic, for people and for other programs."""
-    if not any(map(members_of, records.schema.names)):
+    if not any(map(packed_members, records.schema.names)):
         return records
     stored = dict(zip(records.schema.names, records.columns, strict=True))
-    columns = {name: column for name, column in stored.items() if not members_of(name)}
+    columns = {name: column for name, column in stored.items() if not packed_members(name)}
     for name, column in stored.items():
-        for member in members_of(name):
-            columns[member] = coalesced([member_column(name, column, member), columns.get(member)])
+        for member in packed_members(name):
+            columns[member] = coalesce_columns(
+                [member_column(name, column, member), columns.get(member)]
+            )
     return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
 
 
-def coalesced(columns: Iterable[Column | None]) -> Column:
+def coalesce_columns(columns: Iterable[Column | None]) -> Column:
     """Return each row's first value that is not null. At least one column must be given."""
     given = [column for column in columns if column is not None]
-    found: Column = given[0] if len(given) == 1 else pc.coalesce(*unified(given))
+    found: Column = given[0] if len(given) == 1 else pc.coalesce(*unify_types(given))
     return found
 
 
 @lru_cache(maxsize=64)
-def _parsed(name: str) -> tuple[str, ...]:
+def _parse_member_names(name: str) -> tuple[str, ...]:
     try:
         members = json.loads(name.removeprefix(_PREFIX))
     except (ValueError, RecursionError):

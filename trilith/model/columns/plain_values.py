@@ -10,74 +10,74 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import is_list, lists_of, nulls, plain, take
-from trilith.model.columns.canonical import text_of
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.columns.times import ISO, LIMIT_US, times_of
-from trilith.model.columns.values import texts
+from trilith.model.columns.arrow import as_lists, is_list, nulls, simplify, take_rows
+from trilith.model.columns.canonical import as_string
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.times import ISO, LIMIT_US, parse_times
+from trilith.model.columns.values import as_strings
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64
     from trilith.model.columns.arrow import Column
-    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.columns.missing import MissingStrings
 
 _US = 1e6
 _SECONDS_OF_DAY = 86_400
 
 
-def texts_given(column: Column) -> list[Any]:
+def column_to_strings(column: Column) -> list[Any]:
     """Return a column's canonical strings, with None for null, JSON for objects and a list for list rows."""
-    column = plain(column)
+    column = simplify(column)
     if is_list(column.type):
         absent = nulls(column).tolist()
         return [
             None if gone else values
-            for gone, values in zip(absent, text_lists(column), strict=True)
+            for gone, values in zip(absent, string_lists(column), strict=True)
         ]
     if pt.is_struct(column.type) or pt.is_map(column.type):
-        return [None if value is None else _json(value) for value in column.to_pylist()]
-    found: list[Any] = texts(column)[0].to_pylist()
+        return [None if value is None else _to_json(value) for value in column.to_pylist()]
+    found: list[Any] = as_strings(column)[0].to_pylist()
     return found
 
 
-def text_lists(column: Column) -> list[list[Any]]:
+def string_lists(column: Column) -> list[list[Any]]:
     """Return a list of strings for each row, which is empty for a null row."""
-    lists = lists_of(column)
-    values, ends = texts_given(lists.values), lists.offsets.tolist()
+    lists = as_lists(column)
+    values, ends = column_to_strings(lists.values), lists.offsets.tolist()
     return [values[begin:end] for begin, end in pairwise(ends)]
 
 
-def numbers_given(column: Column, missing: MissingTexts) -> Any:
+def column_to_numbers(column: Column, missing: MissingStrings) -> Any:
     """Return a column as float64[n] with NaN for null, or as a list of such arrays for a list column.
 
     Dates and timestamps become seconds since 1970, times of day seconds since midnight, and durations
     seconds.
     """
-    column = plain(column)
+    column = simplify(column)
     kind: Any = column.type
     if is_list(kind):
         return number_lists(column, missing)
     if pt.is_temporal(kind):
-        return _seconds(column)
-    numbers = numbers_of(column, missing)
+        return _to_seconds(column)
+    numbers = parse_numbers(column, missing)
     if numbers.unreadable is None or not pt.is_string(kind):
         return numbers.values
     # Requests send times as strings.
     rows = np.flatnonzero(numbers.unreadable)
-    times = times_of(take(column, rows), ISO)
+    times = parse_times(take_rows(column, rows), ISO)
     values = numbers.values.copy()
     values[rows] = np.where((times >= 0) & (times < LIMIT_US), times / _US, np.nan)
     return values
 
 
-def number_lists(column: Column, missing: MissingTexts) -> list[F64]:
+def number_lists(column: Column, missing: MissingStrings) -> list[F64]:
     """Return an array of numbers for each row, whether the row is a list or a scalar."""
-    lists = lists_of(column)
-    values = numbers_given(lists.values, missing)
+    lists = as_lists(column)
+    values = column_to_numbers(lists.values, missing)
     return [values[a:b] for a, b in zip(lists.offsets, lists.offsets[1:], strict=False)]
 
 
-def _seconds(column: Any) -> F64:
+def _to_seconds(column: Any) -> F64:
     kind = column.type
     if pt.is_date(kind):
         days = column.cast(pa.date32()).cast(pa.int32()).cast(pa.float64())
@@ -88,7 +88,7 @@ def _seconds(column: Any) -> F64:
     return np.asarray(counts.to_numpy(zero_copy_only=False) / per_s)
 
 
-def _json(value: Any) -> str:
+def _to_json(value: Any) -> str:
     return json.dumps(
-        dict(value) if isinstance(value, list) else value, default=text_of, ensure_ascii=False
+        dict(value) if isinstance(value, list) else value, default=as_string, ensure_ascii=False
     )

@@ -13,8 +13,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilith.base.units import timestamp_us
-from trilith.model.columns.arrow import filled_words, nulls, take
-from trilith.model.columns.zone_names import ZONE_NAME, zone_in_text
+from trilith.model.columns.arrow import filled_int64, nulls, take_rows
+from trilith.model.columns.zone_names import ZONE_NAME, find_zone
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -77,15 +77,15 @@ class TimePattern:
 
     def __init__(self, pattern: str) -> None:
         """Compile a strptime pattern. Raises ValueError if it is invalid or lacks a year."""
-        self._tokens = list(_tokens(pattern))
+        self._tokens = list(_tokenize_pattern(pattern))
         if self._tokens[-1:] == [("", "Z")]:
             self._tokens[-1] = ("z", "")
         letters = [letter for letter, _ in self._tokens if letter and letter != "%"]
-        self._check(pattern, letters)
+        self._validate_directives(pattern, letters)
         self._letters = frozenset(letters)
         self._plain = "".join(f"%{letter}" if letter else text for letter, text in self._tokens)
-        form = "".join(_form(letter, text) for letter, text in self._tokens)
-        self._form = rf"(?i)^\s*{form}\s*$"
+        form = "".join(_token_regex(letter, text) for letter, text in self._tokens)
+        self._regex = rf"(?i)^\s*{form}\s*$"
         # An all-digit pattern may arrive as a number that has lost its leading zeros.
         is_number = all(letter in _DIGITS for letter, _ in self._tokens)
         self._width = sum(_DIGITS[letter] for letter in letters) if is_number else 0
@@ -98,60 +98,62 @@ class TimePattern:
         if self._width:
             texts = pc.utf8_lpad(texts, self._width, "0")
         if self._letters & _OF_WEEKS:
-            return self._localized(_each(texts, self._by_python), zone)
+            return self._local_to_utc(_parse_each(texts, self._parse_with_strptime), zone)
         if not self._letters <= _OF_ARROW:
-            return self._by_fields(texts, zone)
+            return self._parse_with_regex(texts, zone)
         read: Any = pc.strptime(texts, format=self._plain, unit="us", error_is_null=True)
-        times = filled_words(read.cast(pa.int64()))
+        times = filled_int64(read.cast(pa.int64()))
         day_of_month = np.asarray(pc.day(read).fill_null(1).to_numpy(zero_copy_only=False))
         doubtful = np.flatnonzero((day_of_month <= _FIRST_DAYS) & ~nulls(texts))
-        times = self._localized(np.where(nulls(read), np.int64(UNREADABLE), times), zone)
+        times = self._local_to_utc(np.where(nulls(read), np.int64(UNREADABLE), times), zone)
         if len(doubtful):
-            times[doubtful] = self._by_fields(take(texts, doubtful), zone)
+            times[doubtful] = self._parse_with_regex(take_rows(texts, doubtful), zone)
         return times
 
-    def _localized(self, times: I64, zone: Zone | None) -> I64:
+    def _local_to_utc(self, times: I64, zone: Zone | None) -> I64:
         if zone is None or "z" in self._letters:
             return times
-        return np.where(times == UNREADABLE, times, zone.times_us(times))
+        return np.where(times == UNREADABLE, times, zone.to_utc_us(times))
 
-    def _by_python(self, text: str) -> int:
+    def _parse_with_strptime(self, text: str) -> int:
         when = datetime.strptime(text.strip(), self._plain)  # noqa: DTZ007  # below
         return timestamp_us(when)
 
-    def _by_fields(self, texts: Column, zone: Zone | None) -> I64:
-        found: Any = pc.extract_regex(texts, self._form)
+    def _parse_with_regex(self, texts: Column, zone: Zone | None) -> I64:
+        found: Any = pc.extract_regex(texts, self._regex)
         good = ~nulls(found)
         fields: dict[str, Any] = dict(
             zip((f.name for f in found.type), found.flatten(), strict=True)
         )
 
-        def number(letter: str, default: int = 0) -> I64:
+        def field_values(letter: str, default: int = 0) -> I64:
             if letter not in fields:
                 return np.full(len(texts), default, np.int64)
             digits: Any = pc.utf8_trim_whitespace(fields[letter])
-            return filled_words(pc.if_else(pa.array(good), digits, "0").cast(pa.int64()))
+            return filled_int64(pc.if_else(pa.array(good), digits, "0").cast(pa.int64()))
 
-        date, is_day = self._date(number, fields)
-        hours, minutes, seconds = number("H"), number("M"), number("S")
+        date, is_day = self._days_since_epoch(field_values, fields)
+        hours, minutes, seconds = field_values("H"), field_values("M"), field_values("S")
         good &= is_day & (hours < 24) & (minutes < 60) & (seconds <= 60)
         if "I" in fields:
-            of_half = number("I")
+            of_half = field_values("I")
             good &= (of_half >= 1) & (of_half <= 12)
             is_pm = pc.starts_with(pc.utf8_lower(fields["p"]), "p").fill_null(False)
             hours = of_half % 12 + 12 * is_pm.to_numpy(zero_copy_only=False).astype(np.int64)
         times = date * _DAY_US + ((hours * 60 + minutes) * 60 + seconds) * _SECOND_US
         if "f" in fields:
             fraction: Any = pc.utf8_slice_codeunits(pc.utf8_rpad(fields["f"], 6, "0"), 0, 6)
-            times = times + filled_words(fraction.cast(pa.int64()))
+            times = times + filled_int64(fraction.cast(pa.int64()))
         named = fields.get("z", fields.get("Z"))
         if named is not None:
-            times = _in_utc(times, named, zone)
+            times = _named_zones_to_utc(times, named, zone)
         elif zone is not None:
-            times = zone.times_us(times)
+            times = zone.to_utc_us(times)
         return np.where(good, times, np.int64(UNREADABLE))
 
-    def _date(self, number: Callable[..., I64], fields: Mapping[str, Any]) -> tuple[I64, Bool]:
+    def _days_since_epoch(
+        self, number: Callable[..., I64], fields: Mapping[str, Any]
+    ) -> tuple[I64, Bool]:
         """Return the days since 1970, and a mask of the valid dates."""
         years = number("Y")
         if "y" in fields:  # as in POSIX, 69 to 99 mean 1969 to 1999
@@ -159,7 +161,7 @@ class TimePattern:
             century = number("C") * 100 if "C" in fields else np.where(years < 69, 2_000, 1_900)
             years = years + century
         names = fields.get("b", fields.get("B"))
-        months = number("m", 1) if names is None else _months(names)
+        months = number("m", 1) if names is None else _month_numbers(names)
         is_there = (years > 0) & (months >= 1) & (months <= 12)
         month = ((np.where(is_there, years, 1970) - 1970) * 12 + months - 1).astype("M8[M]")
         days = number("d", 1)
@@ -171,7 +173,7 @@ class TimePattern:
             is_there &= (days >= 1) & (date.astype("M8[Y]") == month.astype("M8[Y]"))
         return date.astype(np.int64), is_there
 
-    def _check(self, pattern: str, letters: Sequence[str]) -> None:
+    def _validate_directives(self, pattern: str, letters: Sequence[str]) -> None:
         for letter in letters:
             if letter not in _FORMS and letter not in _OF_WEEKS:
                 raise ValueError(
@@ -195,47 +197,47 @@ class TimePattern:
 
 
 @cache
-def time_pattern(pattern: str) -> TimePattern:
+def compile_time_pattern(pattern: str) -> TimePattern:
     """Return the cached TimePattern for a strptime pattern."""
     return TimePattern(pattern)
 
 
-def _tokens(pattern: str) -> Iterator[tuple[str, str]]:
+def _tokenize_pattern(pattern: str) -> Iterator[tuple[str, str]]:
     """Split a pattern into (letter, "") for directives and ("", text) for literal text."""
     for _, letter, text in _TOKEN.findall(pattern):
         if letter in _MEANS:
-            yield from _tokens(_MEANS[letter])
+            yield from _tokenize_pattern(_MEANS[letter])
         else:
             yield ("", "%%") if letter == "%" else (letter, text)
 
 
-def _form(letter: str, text: str) -> str:
+def _token_regex(letter: str, text: str) -> str:
     if letter:
         return f"(?P<{letter}>{_FORMS.get(letter, '')})"
     parts = re.split(r"(\s+)", text.replace("%%", "%"))
     return "".join(r"\s*" if part.isspace() else re.escape(part) for part in parts)
 
 
-def _months(names: Any) -> I64:
+def _month_numbers(names: Any) -> I64:
     """Convert English month names to month numbers, with 0 for unknown names."""
     lower = pc.utf8_rtrim(pc.utf8_lower(names), ".")
     places: Any = pc.index_in(lower, pa.array(_MONTH_NAMES))
     numbers = np.array([0, *_MONTH_NAMES.values()], np.int64)
-    return numbers[filled_words(places.fill_null(-1).cast(pa.int64())) + 1]
+    return numbers[filled_int64(places.fill_null(-1).cast(pa.int64())) + 1]
 
 
-def _in_utc(local_us: I64, names: Any, zone: Zone | None) -> I64:
+def _named_zones_to_utc(local_us: I64, names: Any, zone: Zone | None) -> I64:
     """Convert local times to UTC, using the zone name of each row."""
     encoded: Any = names.dictionary_encode()
-    rows = filled_words(encoded.indices.cast(pa.int64()).fill_null(-1))
+    rows = filled_int64(encoded.indices.cast(pa.int64()).fill_null(-1))
     times = local_us.copy()
     for number, name in enumerate(encoded.dictionary.to_pylist()):
-        mine, meant = rows == number, zone_in_text(name, zone)
-        times[mine] = UNKNOWN_ZONE if meant is None else meant.times_us(local_us[mine])
+        mine, meant = rows == number, find_zone(name, zone)
+        times[mine] = UNKNOWN_ZONE if meant is None else meant.to_utc_us(local_us[mine])
     return times
 
 
-def _each(texts: Column, read: Callable[[str], int]) -> I64:
+def _parse_each(texts: Column, read: Callable[[str], int]) -> I64:
     """Parse strings one by one with `read`, treating ValueError as UNREADABLE."""
     times = np.full(len(texts), UNREADABLE, np.int64)
     for row, text in enumerate(texts.to_pylist()):

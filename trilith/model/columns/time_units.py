@@ -19,7 +19,10 @@ _FIRST_S, _END_S = 631_152_000, LIMIT_US // 1_000_000
 def is_wrong_unit(times_us: _Times) -> bool | Bool:
     """Return whether timestamps meant as microseconds look like seconds or milliseconds, or are out of range."""
     return (
-        _is_date(times_us, 1) | _is_date(times_us, 1_000) | (times_us < 0) | (times_us >= LIMIT_US)
+        _is_plausible(times_us, 1)
+        | _is_plausible(times_us, 1_000)
+        | (times_us < 0)
+        | (times_us >= LIMIT_US)
     )
 
 
@@ -31,10 +34,10 @@ def wrong_unit_message(time_us: int) -> str:
         (1_000, "milliseconds", "multiply it by 1,000"),
         (1_000_000_000, "nanoseconds", "divide it by 1,000"),
     ):
-        if _is_date(time_us, per_s):
+        if _is_plausible(time_us, per_s):
             return f"event_ts_us is {time_us}, which looks like {unit}; {wanted}: {fix}"
     return f"event_ts_us is {time_us}, which is not between 1970 and 2106; {wanted}"
 
 
-def _is_date(times: _Times, per_s: int) -> bool | Bool:
+def _is_plausible(times: _Times, per_s: int) -> bool | Bool:
     return (times >= _FIRST_S * per_s) & (times < _END_S * per_s)

@@ -15,18 +15,18 @@ import pyarrow.types as pt
 
 from trilith.base.units import timestamp_us
 from trilith.model.columns.arrow import (
-    castable,
-    filled_words,
+    cast_or_null,
+    filled_int64,
     nulls,
-    plain,
-    take,
+    simplify,
+    take_rows,
     text_buffers,
     trimmed,
 )
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.columns.time_patterns import UNKNOWN_ZONE, time_pattern
-from trilith.model.columns.values import texts
-from trilith.model.columns.zone_names import ZONE_NAME, zone_in_text
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.time_patterns import UNKNOWN_ZONE, compile_time_pattern
+from trilith.model.columns.values import as_strings
+from trilith.model.columns.zone_names import ZONE_NAME, find_zone
 from trilith.model.kernels.numbers import parse_integers
 
 if TYPE_CHECKING:
@@ -91,36 +91,36 @@ _NAMED_ZONE = re.compile(rf"(.*:\d\d(?:\.\d+)?) ?\(?({ZONE_NAME})\)?")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def times_of(column: Column, unit: str = AUTO, zone: Zone | None = None) -> I64:
+def parse_times(column: Column, unit: str = AUTO, zone: Zone | None = None) -> I64:
     """Convert a column to microseconds since 1970 (int64[n]). Invalid or out-of-range times are negative.
 
     unit: How to read numbers: one of UNITS, AUTO (by digit count), EXCEL (serial days) or ISO (only dates
         such as 20240103). Strings may be numbers, ISO 8601 and its common variants, or email dates.
     zone: The time zone of values that have none. The default is UTC.
     """
-    column = plain(column)
+    column = simplify(column)
     kind = column.type
     if pt.is_date32(kind):
-        return _localized(_of_words(column.view(pa.int32()), _DAY_US), zone)
+        return _local_to_utc(_parse_int_times(column.view(pa.int32()), _DAY_US), zone)
     if pt.is_date64(kind):
-        return _localized(_of_words(column.view(pa.int64()), UNITS["ms"]), zone)
+        return _local_to_utc(_parse_int_times(column.view(pa.int64()), UNITS["ms"]), zone)
     if pt.is_timestamp(kind):
-        times = _of_words(column.view(pa.int64()), UNITS[str(getattr(kind, "unit", ""))])
-        return times if getattr(kind, "tz", None) else _localized(times, zone)
+        times = _parse_int_times(column.view(pa.int64()), UNITS[str(getattr(kind, "unit", ""))])
+        return times if getattr(kind, "tz", None) else _local_to_utc(times, zone)
     if unit == EXCEL:
-        return _of_excel(column, zone)
+        return _parse_excel_times(column, zone)
     if unit != ISO and pt.is_integer(kind):
-        return _of_words(column, unit, zone)
+        return _parse_int_times(column, unit, zone)
     if unit != ISO and pt.is_floating(kind):
-        return _of_floats(column, unit, zone)
+        return _parse_float_times(column, unit, zone)
     if pt.is_boolean(kind) or pt.is_nested(kind) or pt.is_duration(kind) or pt.is_time(kind):
         return np.full(len(column), NO_TIME, np.int64)
-    column, _ = texts(column)
-    return _of_texts(column, unit, zone)
+    column, _ = as_strings(column)
+    return _parse_string_times(column, unit, zone)
 
 
-def plain_time_us(value: object, unit: str) -> int | None:
-    """Convert whole seconds or milliseconds, or a datetime, like times_of(). Return None for other values."""
+def scalar_time_us(value: object, unit: str) -> int | None:
+    """Convert whole seconds or milliseconds, or a datetime, like parse_times(). Return None for other values."""
     found = NO_TIME
     if isinstance(value, datetime) and value == value and "%" not in unit:  # NaT
         since = (value if value.tzinfo else value.replace(tzinfo=UTC)) - _EPOCH
@@ -133,40 +133,40 @@ def plain_time_us(value: object, unit: str) -> int | None:
     return found if 0 <= found < LIMIT_US else None
 
 
-def times_by_pattern(column: Column, pattern: TimePattern, zone: Zone | None = None) -> I64:
-    """Convert a column to times like times_of(), parsing strings with a strptime pattern."""
+def parse_times_with_pattern(column: Column, pattern: TimePattern, zone: Zone | None = None) -> I64:
+    """Convert a column to times like parse_times(), parsing strings with a strptime pattern."""
     if pt.is_timestamp(column.type) or pt.is_date(column.type):
-        return times_of(column, zone=zone)
-    return pattern.read(texts(column)[0], zone)
+        return parse_times(column, zone=zone)
+    return pattern.read(as_strings(column)[0], zone)
 
 
-def _of_excel(column: Column, zone: Zone | None) -> I64:
-    days = numbers_of(column).values
-    times = times_of(column, ISO, zone)
+def _parse_excel_times(column: Column, zone: Zone | None) -> I64:
+    days = parse_numbers(column).values
+    times = parse_times(column, ISO, zone)
     # Excel cells are only precise to about a millisecond.
     since_1970 = np.rint((days - _EXCEL_1970) * _MS_OF_DAY)
     rows = np.flatnonzero((since_1970 >= 0) & (since_1970 < LIMIT_US // 1_000))
-    times[rows] = _localized(since_1970[rows].astype(np.int64) * 1_000, zone)
+    times[rows] = _local_to_utc(since_1970[rows].astype(np.int64) * 1_000, zone)
     return times
 
 
-def _localized(times: I64, zone: Zone | None) -> I64:
-    return times if zone is None else np.where(times < 0, times, zone.times_us(times))
+def _local_to_utc(times: I64, zone: Zone | None) -> I64:
+    return times if zone is None else np.where(times < 0, times, zone.to_utc_us(times))
 
 
-def _of_words(column: Column, unit: str | tuple[int, int], zone: Zone | None = None) -> I64:
-    words = filled_words(column)
+def _parse_int_times(column: Column, unit: str | tuple[int, int], zone: Zone | None = None) -> I64:
+    words = filled_int64(column)
     if pt.is_uint64(column.type):  # large ones would be negative
         words = np.where(words < 0, np.int64(NO_TIME), words)
-    times = _of_counts(words, unit, zone)
+    times = _integers_to_us(words, unit, zone)
     return np.where(nulls(column), np.int64(NO_TIME), times) if column.null_count else times
 
 
-def _of_counts(words: I64, unit: str | tuple[int, int], zone: Zone | None = None) -> I64:
+def _integers_to_us(words: I64, unit: str | tuple[int, int], zone: Zone | None = None) -> I64:
     """Convert integers (int64[n]) in the given unit to microseconds."""
     if isinstance(unit, str):
         if unit == AUTO:
-            return _of_any_unit(words, zone)
+            return _auto_unit_to_us(words, zone)
         unit = UNITS[unit]
     many, few = unit
     good = (words >= 0) & (words < LIMIT_US // many * few)
@@ -175,19 +175,19 @@ def _of_counts(words: I64, unit: str | tuple[int, int], zone: Zone | None = None
     return np.where(good, np.where(good, words, 0) * many // few, np.int64(NO_TIME))
 
 
-def _of_any_unit(words: I64, zone: Zone | None) -> I64:
+def _auto_unit_to_us(words: I64, zone: Zone | None) -> I64:
     if not len(words):
         return words
     low, high = int(words.min()), int(words.max())
     if low > _LAST_DAY and high < _AUTO[0][1]:
-        return _of_counts(words, "s")
+        return _integers_to_us(words, "s")
     times = np.full(len(words), NO_TIME, np.int64)
-    for unit, mine in _by_unit(words, AUTO):
-        times[mine] = _of_counts(words[mine], unit)
-    return _with_dates(words, times, zone)
+    for unit, mine in _split_by_unit(words, AUTO):
+        times[mine] = _integers_to_us(words[mine], unit)
+    return _apply_compact_dates(words, times, zone)
 
 
-def _by_unit(numbers: I64 | F64, unit: str) -> Iterator[tuple[str, Bool]]:
+def _split_by_unit(numbers: I64 | F64, unit: str) -> Iterator[tuple[str, Bool]]:
     """Yield each unit with a mask of the non-negative numbers that are in that unit."""
     if unit != AUTO:
         yield unit, numbers >= 0
@@ -196,7 +196,7 @@ def _by_unit(numbers: I64 | F64, unit: str) -> Iterator[tuple[str, Bool]]:
         yield name, (numbers >= least) & (numbers < below)
 
 
-def _with_dates(words: I64, times: I64, zone: Zone | None) -> I64:
+def _apply_compact_dates(words: I64, times: I64, zone: Zone | None) -> I64:
     """Replace the times of integers that spell a date, such as 20240103."""
     long = words >= _FIRST_DAY * _SECONDS_OF_DAY
     days = np.where(long, words // _SECONDS_OF_DAY, words)
@@ -211,20 +211,20 @@ def _with_dates(words: I64, times: I64, zone: Zone | None) -> I64:
     valid &= (day // 100 % 100 > 0) & (hours < 24) & (minutes < 60) & (seconds < 60)
     of_day = (hours * 60 + minutes) * 60 + seconds
     found = (date.astype(np.int64) * 86_400 + of_day) * 1_000_000
-    times[rows[valid]] = _localized(found[valid], zone)
+    times[rows[valid]] = _local_to_utc(found[valid], zone)
     return times
 
 
-def _of_floats(column: Column, unit: str, zone: Zone | None = None) -> I64:
+def _parse_float_times(column: Column, unit: str, zone: Zone | None = None) -> I64:
     wide: Any = column.cast(pa.float64())
     values: F64 = wide.to_numpy(zero_copy_only=False)
     there = (values >= 0) & (values < 2.0**63)  # False for NaN
     values = np.where(there, values, NO_TIME)
     whole = np.trunc(values)
-    times = _of_counts(whole.astype(np.int64), unit, zone)
+    times = _integers_to_us(whole.astype(np.int64), unit, zone)
     if (values == whole).all():
         return times
-    for name, mine in _by_unit(values, unit):
+    for name, mine in _split_by_unit(values, unit):
         many, few = UNITS[name]
         parts = np.flatnonzero(mine & (values != whole) & (times != NO_TIME))
         if many > few:  # ignore fractions of a microsecond
@@ -232,52 +232,52 @@ def _of_floats(column: Column, unit: str, zone: Zone | None = None) -> I64:
     return times
 
 
-def _of_texts(column: Column, unit: str, zone: Zone | None) -> I64:
+def _parse_string_times(column: Column, unit: str, zone: Zone | None) -> I64:
     times = np.full(len(column), NO_TIME, np.int64)
     rows = np.arange(len(column))
     if unit != ISO and len(column):
         words = np.empty(len(column), np.int64)
         other = np.empty(len(column), np.bool_)
         others = parse_integers(*text_buffers(column), words, other)
-        times = np.where(other, np.int64(NO_TIME), _of_counts(words, unit, zone))
+        times = np.where(other, np.int64(NO_TIME), _integers_to_us(words, unit, zone))
         if not others:
             return np.where(nulls(column), np.int64(NO_TIME), times) if column.null_count else times
         rows = np.flatnonzero(other)
-    rest = trimmed(column if len(rows) == len(column) else take(column, rows))
-    times[rows] = _of_other_texts(rest, unit, zone)
+    rest = trimmed(column if len(rows) == len(column) else take_rows(column, rows))
+    times[rows] = _parse_formatted_times(rest, unit, zone)
     return np.where(nulls(column), np.int64(NO_TIME), times) if column.null_count else times
 
 
-def _of_other_texts(column: Column, unit: str, zone: Zone | None) -> I64:
+def _parse_formatted_times(column: Column, unit: str, zone: Zone | None) -> I64:
     """Parse strings that are not integers, trying each format on those still unparsed."""
     if unit != ISO:
         try:
-            return _of_floats(column.cast(pa.float64()), unit, zone)
+            return _parse_float_times(column.cast(pa.float64()), unit, zone)
         except pa.ArrowInvalid:
             pass
-    times = _of_iso(column, zone)
+    times = _parse_iso_times(column, zone)
     left = np.flatnonzero((times == NO_TIME) & ~nulls(column))
     if len(left) and unit != ISO:
-        numbers, _ = castable(take(column, left), pa.float64(), _NUMBER)
-        times[left] = _of_floats(numbers, unit, zone)
+        numbers, _ = cast_or_null(take_rows(column, left), pa.float64(), _NUMBER)
+        times[left] = _parse_float_times(numbers, unit, zone)
         left = left[times[left] == NO_TIME]
     if len(left):
-        respelled: Any = take(column, left)
+        respelled: Any = take_rows(column, left)
         for pattern, by in _SPELLINGS:
             respelled = pc.replace_substring_regex(respelled, pattern, by)
-        times[left] = _of_iso(respelled, zone)
+        times[left] = _parse_iso_times(respelled, zone)
         for row, text in zip(left.tolist(), respelled.to_pylist(), strict=True):
             if times[row] == NO_TIME:
-                times[row] = _of_text(text, zone)
+                times[row] = _parse_time_string(text, zone)
         left = left[times[left] == NO_TIME]
     for pattern in _USUAL:
         if len(left):
-            times[left] = time_pattern(pattern).read(take(column, left), zone)
+            times[left] = compile_time_pattern(pattern).read(take_rows(column, left), zone)
             left = left[times[left] == NO_TIME]
     return times
 
 
-def _of_iso(column: Column, zone: Zone | None) -> I64:
+def _parse_iso_times(column: Column, zone: Zone | None) -> I64:
     """Parse ISO 8601 strings, with or without a zone, using Arrow."""
     flags: Any = pc.and_(
         pc.match_substring_regex(column, _ZONE), pc.match_substring(column, ":")
@@ -286,17 +286,17 @@ def _of_iso(column: Column, zone: Zone | None) -> I64:
     times = np.full(len(column), NO_TIME, np.int64)
     for rows, has_zone in ((np.flatnonzero(zoned), True), (np.flatnonzero(~zoned), False)):
         if len(rows):
-            part = column if len(rows) == len(column) else take(column, rows)
-            read, _ = castable(part, pa.timestamp("us", "UTC" if has_zone else None), _DATE)
-            found = _of_words(read.cast(pa.int64()), UNITS["us"])
-            times[rows] = found if has_zone else _localized(found, zone)
+            part = column if len(rows) == len(column) else take_rows(column, rows)
+            read, _ = cast_or_null(part, pa.timestamp("us", "UTC" if has_zone else None), _DATE)
+            found = _parse_int_times(read.cast(pa.int64()), UNITS["us"])
+            times[rows] = found if has_zone else _local_to_utc(found, zone)
     return times
 
 
-def _of_text(text: str, zone: Zone | None) -> int:
+def _parse_time_string(text: str, zone: Zone | None) -> int:
     """Parse one ISO 8601 or email date, optionally followed by a zone name, using Python."""
     named = None if _HALF.fullmatch(text) else _NAMED_ZONE.fullmatch(text)
-    meant = zone_in_text(named[2], zone) if named else zone
+    meant = find_zone(named[2], zone) if named else zone
     if named and meant is None:
         return UNKNOWN_ZONE
     text = named[1] if named else text
@@ -308,5 +308,5 @@ def _of_text(text: str, zone: Zone | None) -> int:
     except (ValueError, OverflowError):
         return NO_TIME
     if when.tzinfo is None and meant is not None:
-        time = int(meant.times_us(np.array([time]))[0])
+        time = int(meant.to_utc_us(np.array([time]))[0])
     return time if 0 <= time < LIMIT_US else NO_TIME

@@ -14,16 +14,16 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.model.columns.arrow import (
-    Lists,
+    ListColumn,
+    as_lists,
     is_list,
-    lists_of,
+    nullify_where,
     nulls,
-    plain,
-    take,
+    simplify,
+    take_rows,
     text_buffers,
-    without,
 )
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.canonical import as_string
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -40,34 +40,36 @@ _MANY = 700
 _TIMESTAMPS = (pa.timestamp("ns"), pa.timestamp("us"), pa.timestamp("ms"), pa.timestamp("s"))
 
 
-def texts(column: Column) -> tuple[Column, Bool | None]:
+def as_strings(column: Column) -> tuple[Column, Bool | None]:
     """Convert a column to canonical strings. Also return a mask of the unconvertible values, or None.
 
     Invalid UTF-8, dates after the year 9999, multi-value lists and objects cannot be converted and become
     null. A one-element list converts like its element, and an empty list is null.
     """
-    column = plain(column)
+    column = simplify(column)
     kind = column.type
     if is_list(kind):
-        return _single_texts(column)
+        return _singletons_to_strings(column)
     if pt.is_string(kind):
-        return (column, None) if is_utf8(column) else _decoded(column.cast(pa.binary()))
+        return (column, None) if is_utf8(column) else _decode_utf8_column(column.cast(pa.binary()))
     if pt.is_integer(kind) or pt.is_boolean(kind) or pt.is_null(kind):
         return column.cast(pa.string()), None
     if pt.is_floating(kind):
-        return _whole_numbers(column).cast(pa.string()), None
+        return _floats_to_identifiers(column).cast(pa.string()), None
     if pt.is_decimal(kind):
-        return column.cast(pa.string()) if kind.scale == 0 else _each(column, text_of), None
+        return column.cast(pa.string()) if kind.scale == 0 else _format_each(
+            column, as_string
+        ), None
     if pt.is_timestamp(kind) or pt.is_date(kind) or pt.is_time(kind):
-        return _time_texts(column)
+        return _format_times(column)
     if pt.is_duration(kind):
         return column.cast(pa.int64()).cast(pa.string()), None
     if pt.is_binary(kind):
-        return _decoded(column)
+        return _decode_utf8_column(column)
     return pa.nulls(len(column), pa.string()), ~nulls(column)
 
 
-def identifiers(column: Column) -> tuple[Column, Bool | None]:
+def to_identifiers(column: Column) -> tuple[Column, Bool | None]:
     """Convert a column to integers or strings for ID hashing. Also return a mask of failures, or None.
 
     Dictionary encoding is preserved, so that each distinct value is hashed only once.
@@ -77,16 +79,16 @@ def identifiers(column: Column) -> tuple[Column, Bool | None]:
         return column, None
     if pt.is_dictionary(kind):
         encoded: Any = column
-        values, failed = identifiers(encoded.dictionary)
+        values, failed = to_identifiers(encoded.dictionary)
         if failed is None and not pt.is_dictionary(values.type):
             return pa.DictionaryArray.from_arrays(encoded.indices, values), None
-        column = plain(column)
+        column = simplify(column)
     if pt.is_floating(kind):
-        return _whole_numbers(column), None
-    return texts(column)
+        return _floats_to_identifiers(column), None
+    return as_strings(column)
 
 
-def unified(columns: Sequence[Column]) -> list[Column]:
+def unify_types(columns: Sequence[Column]) -> list[Column]:
     """Cast columns to one common type without changing the meaning of any value, to concatenate chunks.
 
     Integers and floats become a type that holds all values exactly. If any column has lists, scalars become
@@ -95,14 +97,14 @@ def unified(columns: Sequence[Column]) -> list[Column]:
     kinds = {column.type for column in columns}
     if len(kinds) <= 1:
         return list(columns)
-    columns = [plain(column) for column in columns]
+    columns = [simplify(column) for column in columns]
     if any(is_list(column.type) for column in columns):
-        return _as_lists(columns)
+        return _unify_as_lists(columns)
     kinds = {column.type for column in columns if not pt.is_null(column.type)}
     if len(kinds) > 1:
         kind = _common_type(kinds, columns)
         if kind is None:
-            return _as_texts(columns)
+            return _unify_as_strings(columns)
         kinds = {kind}
     kind = kinds.pop() if kinds else pa.null()
     return [column if column.type == kind else column.cast(kind) for column in columns]
@@ -120,12 +122,12 @@ def _common_type(kinds: set[pa.DataType], columns: Sequence[Column]) -> pa.DataT
     else:
         return None
     for kind in candidates:
-        if all(_is_exact(column, kind) for column in columns):
+        if all(_can_cast_exactly(column, kind) for column in columns):
             return kind
     return None
 
 
-def _is_exact(column: Column, kind: pa.DataType) -> bool:
+def _can_cast_exactly(column: Column, kind: pa.DataType) -> bool:
     if pt.is_floating(column.type):
         return True
     try:
@@ -135,15 +137,15 @@ def _is_exact(column: Column, kind: pa.DataType) -> bool:
     return True
 
 
-def _as_texts(columns: Sequence[Column]) -> list[Column]:
+def _unify_as_strings(columns: Sequence[Column]) -> list[Column]:
     """Convert columns to canonical strings. If any value is unconvertible, return bytes that mark it invalid."""
-    found = [texts(column) for column in columns]
+    found = [as_strings(column) for column in columns]
     if all(failed is None for _, failed in found):
         return [text for text, _ in found]
-    return [_marked(text.cast(pa.binary()), failed) for text, failed in found]
+    return [_mark_invalid(text.cast(pa.binary()), failed) for text, failed in found]
 
 
-def _marked(column: Column, failed: Bool | None) -> Column:
+def _mark_invalid(column: Column, failed: Bool | None) -> Column:
     if failed is None:
         return column
     mask: Any = pa.array(failed)
@@ -151,34 +153,36 @@ def _marked(column: Column, failed: Bool | None) -> Column:
     return marked
 
 
-def _as_lists(columns: Sequence[Column]) -> list[Column]:
-    lists = [lists_of(column) for column in columns]
-    values = unified([part.values for part in lists])
-    return [Lists(part.offsets, held).column for part, held in zip(lists, values, strict=True)]
+def _unify_as_lists(columns: Sequence[Column]) -> list[Column]:
+    lists = [as_lists(column) for column in columns]
+    values = unify_types([part.values for part in lists])
+    return [ListColumn(part.offsets, held).column for part, held in zip(lists, values, strict=True)]
 
 
-def _single_texts(column: Column) -> tuple[Column, Bool | None]:
+def _singletons_to_strings(column: Column) -> tuple[Column, Bool | None]:
     """Convert one-element lists to strings. Also return a mask of the longer or invalid lists, or None."""
-    lists = lists_of(column)
+    lists = as_lists(column)
     lengths = np.diff(lists.offsets)
-    found, failed = texts(take(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1)))
+    found, failed = as_strings(
+        take_rows(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1))
+    )
     failed = lengths > 1 if failed is None else failed | (lengths > 1)
     return found, failed if failed.any() else None
 
 
-def _whole_numbers(column: Column) -> Column:
+def _floats_to_identifiers(column: Column) -> Column:
     """Convert floats to int64 if all are integers (as pandas stores nullable integers), else to strings."""
     wide: Any = column.cast(pa.float64())
     missing = np.isnan(wide.to_numpy(zero_copy_only=False))
-    present = without(wide, missing) if missing.any() else wide
+    present = nullify_where(wide, missing) if missing.any() else wide
     try:
         whole: Column = present.cast(pa.int64())
     except pa.ArrowInvalid:
-        return _each(present, text_of)
+        return _format_each(present, as_string)
     return whole
 
 
-def _each(column: Column, text: Callable[[Any], str | None]) -> Column:
+def _format_each(column: Column, text: Callable[[Any], str | None]) -> Column:
     """Convert a column to strings, calling `text` once per distinct value."""
     encoded: Any = column.dictionary_encode()
     distinct = pa.array([text(value) for value in encoded.dictionary.to_pylist()], pa.string())
@@ -186,7 +190,7 @@ def _each(column: Column, text: Callable[[Any], str | None]) -> Column:
     return written
 
 
-def _time_texts(column: Column) -> tuple[Column, Bool | None]:
+def _format_times(column: Column) -> tuple[Column, Bool | None]:
     """Convert dates, times and timestamps to strings, and flag those that Arrow prints as out of range."""
     if pt.is_timestamp(column.type):
         column = column.cast(pa.timestamp(column.type.unit))
@@ -196,7 +200,7 @@ def _time_texts(column: Column) -> tuple[Column, Bool | None]:
     written = pc.replace_substring_regex(written, r"\.$", "")
     if not pt.is_time(column.type):
         written = pc.replace_substring_regex(written, r" 00:00:00$", "")
-    return (without(written, failed), failed) if failed.any() else (written, None)
+    return (nullify_where(written, failed), failed) if failed.any() else (written, None)
 
 
 def python_value(value: Any) -> Any:
@@ -219,7 +223,7 @@ def python_value(value: Any) -> Any:
     return value.as_buffer().to_pybytes().decode(errors="backslashreplace")
 
 
-def shown(value: Any) -> str:
+def format_scalar(value: Any) -> str:
     """Format an Arrow scalar for display in at most SHOWN_CHARS characters, without ever raising."""
     found = python_value(value)
     text = found if isinstance(found, str) else repr(found)
@@ -240,18 +244,18 @@ def is_utf8(column: Column) -> bool:
     return True
 
 
-def _decoded(column: Column) -> tuple[Column, Bool | None]:
+def _decode_utf8_column(column: Column) -> tuple[Column, Bool | None]:
     """Decode a binary column as UTF-8, and return it with a mask of the failures (or None)."""
     try:
         text: Column = column.cast(pa.string())
     except pa.ArrowInvalid:
-        decoded = [_decode(value) for value in column.to_pylist()]
+        decoded = [_decode_or_none(value) for value in column.to_pylist()]
         failed = np.array([text is None for text in decoded]) & ~nulls(column)
         return pa.array(decoded, pa.string()), failed
     return text, None
 
 
-def _decode(value: bytes | None) -> str | None:
+def _decode_or_none(value: bytes | None) -> str | None:
     try:
         return None if value is None else value.decode()
     except UnicodeDecodeError:

@@ -6,7 +6,7 @@ import re
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from trilith.model.columns.zones import Zone, zone_named
+from trilith.model.columns.zones import Zone, load_zone
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -103,20 +103,20 @@ _OFFSET = re.compile(r"(?:UTC|GMT|UT)? ?([+-])(\d\d?)(?::?(\d\d))?", re.IGNORECA
 ZONE_NAME = r"(?:[A-Za-z]+/[A-Za-z_]+(?:[/-][A-Za-z_]+)*|(?:UTC|GMT|UT)? ?[+-]\d\d?(?::?\d\d)?|[A-Za-z]{1,5})"
 
 
-def zone_in_text(name: str, local: Zone | None) -> Zone | None:
+def find_zone(name: str, local: Zone | None) -> Zone | None:
     """Return the time zone with this name, or None if the name is unknown or ambiguous.
 
     local: The zone whose own abbreviations take precedence, which resolves ambiguous names.
     """
     if local is not None and name in local.abbreviations:
-        return Zone.fixed(local.abbreviations[name])
+        return Zone.with_fixed_offset(local.abbreviations[name])
     if name.upper() in _SECONDS:
-        return Zone.fixed(_SECONDS[name.upper()])
+        return Zone.with_fixed_offset(_SECONDS[name.upper()])
     found = _OFFSET.fullmatch(name)
     if found is not None:
         ahead_s = int(found[2]) * 3_600 + int(found[3] or 0) * 60
-        return Zone.fixed(-ahead_s if found[1] == "-" else ahead_s)
+        return Zone.with_fixed_offset(-ahead_s if found[1] == "-" else ahead_s)
     try:
-        return zone_named(name) if "/" in name else None
+        return load_zone(name) if "/" in name else None
     except ValueError:
         return None

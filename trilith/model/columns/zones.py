@@ -43,56 +43,56 @@ class Zone:
         self._local_changes_us = self._changes_us + latest_us
 
     @classmethod
-    def fixed(cls, ahead_s: int) -> Self:
+    def with_fixed_offset(cls, ahead_s: int) -> Self:
         """Return a time zone with a constant UTC offset."""
         return cls([], [ahead_s])
 
-    def local_us(self, times_us: I64) -> I64:
+    def to_local_us(self, times_us: I64) -> I64:
         """Convert UTC times to local times, both in microseconds since 1970 (int64[n])."""
         return times_us + self._offsets_us[np.searchsorted(self._changes_us, times_us, "right")]
 
-    def times_us(self, local_us: I64) -> I64:
+    def to_utc_us(self, local_us: I64) -> I64:
         """Convert local times to UTC times, both in microseconds since 1970 (int64[n])."""
         rows = np.searchsorted(self._local_changes_us, local_us, "right")
         return local_us - self._offsets_us[rows]
 
 
 @cache
-def zone_named(name: str) -> Zone:
+def load_zone(name: str) -> Zone:
     """Return the IANA time zone with this name, such as Europe/Berlin. Raises ValueError if it is unknown."""
     try:
         zone = ZoneInfo(name)
     except (OSError, ValueError, LookupError) as error:
-        raise ValueError(_unknown(name)) from error
-    ahead_s, abbreviation = _shown(zone, 0)
+        raise ValueError(_unknown_zone_message(name)) from error
+    ahead_s, abbreviation = _offset_and_name(zone, 0)
     changes, offsets, names = list[int](), [ahead_s], {abbreviation: ahead_s}
     for time_s in range(_STEP_S, _LAST_S, _STEP_S):
-        ahead_s, abbreviation = _shown(zone, time_s)
+        ahead_s, abbreviation = _offset_and_name(zone, time_s)
         if ahead_s != offsets[-1]:
-            changes.append(_change(zone, time_s - _STEP_S, time_s))
+            changes.append(_find_transition_s(zone, time_s - _STEP_S, time_s))
             offsets.append(ahead_s)
             names[abbreviation] = ahead_s
     return Zone(changes, offsets, names)
 
 
-def _change(zone: ZoneInfo, before_s: int, after_s: int) -> int:
+def _find_transition_s(zone: ZoneInfo, before_s: int, after_s: int) -> int:
     """Find the second at which the zone's offset changes between two times."""
-    ahead_s, _ = _shown(zone, before_s)
+    ahead_s, _ = _offset_and_name(zone, before_s)
     while after_s - before_s > 1:
         middle_s = (before_s + after_s) // 2
-        if _shown(zone, middle_s)[0] == ahead_s:
+        if _offset_and_name(zone, middle_s)[0] == ahead_s:
             before_s = middle_s
         else:
             after_s = middle_s
     return after_s
 
 
-def _shown(zone: ZoneInfo, time_s: int) -> tuple[int, str]:
+def _offset_and_name(zone: ZoneInfo, time_s: int) -> tuple[int, str]:
     when = datetime.fromtimestamp(time_s, zone)
     return round((when.utcoffset() or timedelta()).total_seconds()), when.tzname() or ""
 
 
-def _unknown(name: str) -> str:
+def _unknown_zone_message(name: str) -> str:
     known = sorted(available_timezones())
     if not known:
         return (

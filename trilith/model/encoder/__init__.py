@@ -1,4 +1,4 @@
 """Locate, load and run the sentence encoders of text features (ADR 0082).
 
-Interface: `files.EncoderSpec`, `files.encoder_files` and `text_encoder.TextEncoder`.
+Interface: `files.EncoderSpec`, `files.locate_encoder_files` and `text_encoder.TextEncoder`.
 """

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from xxhash import xxh3_64
 
-from trilith.model.encoder.recipe import NEEDED_BY, Dense, Recipe, normalized, read_recipe
+from trilith.model.encoder.recipe import NEEDED_BY, Dense, Recipe, l2_normalize, read_recipe
 from trilith.model.errors import ModelError
 from trilith.model.extras import import_extra
 
@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 DEFAULT_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 # The same weights, for Hub mirrors that keep ONNX exports in a separate repository. It has no recipe files.
 _DEFAULT_COPY = "Xenova/all-MiniLM-L6-v2"
-_DEFAULT_RECIPE = Recipe(max_tokens=256, pooling=("mean",), steps=(normalized,))
+_DEFAULT_RECIPE = Recipe(max_tokens=256, pooling=("mean",), steps=(l2_normalize,))
 MODEL, TOKENIZER = "onnx/model.onnx", "tokenizer.json"
 # The weights of a model of more than 2 GB.
 _EXTERNAL_DATA = f"{MODEL}?data"
@@ -51,7 +51,7 @@ class EncoderSpec:
         return Path(self.folder, self.name).is_dir()
 
     @contextmanager
-    def blamed(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Re-raise any failure to load or run the encoder as ModelError."""
         try:
             yield
@@ -73,27 +73,27 @@ class EncoderFiles:
     checksum: str
 
 
-def encoder_files(spec: EncoderSpec, *, download: bool = True) -> EncoderFiles:
+def locate_encoder_files(spec: EncoderSpec, *, download: bool = True) -> EncoderFiles:
     """Locate or download an encoder's files, preferring a complete cached copy. Raises ModelError."""
     if spec.is_folder:
         if spec.revision is not None:
             raise ModelError(
                 f"encoder {spec.name} is a folder and has no revisions; remove revision"
             )
-        return _read(spec, Path(spec.folder, spec.name), revision=None)
+        return _read_encoder_files(spec, Path(spec.folder, spec.name), revision=None)
     hub = import_extra("huggingface_hub", "text", NEEDED_BY)
     sources = (spec.name, _DEFAULT_COPY) if spec.name == DEFAULT_ENCODER else (spec.name,)
     for source in sources:
-        if path := _cached(hub, source, spec.revision):
+        if path := _find_cached_revision(hub, source, spec.revision):
             # Earlier releases downloaded only the model and the tokenizer.
-            if _recipe_of(spec) is None and not (path / "config.json").exists():
+            if _fixed_recipe(spec) is None and not (path / "config.json").exists():
                 if not download:
                     break
                 try:
                     _download(hub, source, path.name)
                 except Exception as error:  # noqa: BLE001  # of any HTTP library
                     logger.warning("cannot download the configuration of %s: %s", source, error)
-            return _read(spec, path, path.name)
+            return _read_encoder_files(spec, path, path.name)
     failure: object = "it is not in the cache"
     for source in sources if download else ():
         logger.warning("downloading the encoder %s; it will be cached on this machine", source)
@@ -102,7 +102,7 @@ def encoder_files(spec: EncoderSpec, *, download: bool = True) -> EncoderFiles:
         except Exception as error:  # noqa: BLE001  # of any HTTP library
             failure = error
         else:
-            return _read(spec, path, path.name)
+            return _read_encoder_files(spec, path, path.name)
     at = "" if spec.revision is None else f" at revision {spec.revision}"
     raise ModelError(
         f"encoder {spec.name} is not a folder, and cannot be downloaded{at}: {failure}; specify a model "
@@ -110,7 +110,7 @@ def encoder_files(spec: EncoderSpec, *, download: bool = True) -> EncoderFiles:
     )
 
 
-def _cached(hub: Any, source: str, revision: str | None) -> Path | None:
+def _find_cached_revision(hub: Any, source: str, revision: str | None) -> Path | None:
     """Return the directory of a model revision in the Hugging Face cache, or None if it is not cached."""
     try:
         for file in (MODEL, TOKENIZER):
@@ -132,7 +132,7 @@ def _download(hub: Any, source: str, revision: str | None) -> Path:
     return path
 
 
-def _recipe_of(spec: EncoderSpec) -> Recipe | None:
+def _fixed_recipe(spec: EncoderSpec) -> Recipe | None:
     """Return fixed pooling settings for the default or a legacy encoder, or None to read its config files."""
     if spec.is_legacy:
         return Recipe(pooling=("mean",))
@@ -140,15 +140,15 @@ def _recipe_of(spec: EncoderSpec) -> Recipe | None:
     return _DEFAULT_RECIPE if is_default else None
 
 
-def _read(spec: EncoderSpec, path: Path, revision: str | None) -> EncoderFiles:
-    with spec.blamed():
-        recipe = _recipe_of(spec) or read_recipe(path)
-        needs_norm = spec.unit_length and recipe.steps[-1:] != (normalized,)
+def _read_encoder_files(spec: EncoderSpec, path: Path, revision: str | None) -> EncoderFiles:
+    with spec.translate_errors():
+        recipe = _fixed_recipe(spec) or read_recipe(path)
+        needs_norm = spec.unit_length and recipe.steps[-1:] != (l2_normalize,)
         recipe = replace(
             recipe,
             prompt=recipe.prompt if spec.prompt is None else spec.prompt,
             max_tokens=spec.max_tokens or recipe.max_tokens,
-            steps=(*recipe.steps, normalized) if needs_norm else recipe.steps,
+            steps=(*recipe.steps, l2_normalize) if needs_norm else recipe.steps,
         )
         return EncoderFiles(path, revision, recipe, _checksum(path, recipe))
 

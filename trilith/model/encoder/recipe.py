@@ -60,7 +60,7 @@ class Dense:
         return found
 
 
-def normalized(vector: F32) -> F32:
+def l2_normalize(vector: F32) -> F32:
     """Scale a vector to unit length. A zero vector stays zero."""
     return vector / max(np.float32(np.linalg.norm(vector)), np.float32(1e-12))
 
@@ -70,7 +70,7 @@ class Recipe:
     """An encoder's processing steps before and after its ONNX model.
 
     pooling: Keys of POOLINGS, or empty if none is declared. pools_prompt: Whether prompt tokens are pooled.
-    steps: The steps after pooling, each a Dense or normalized().
+    steps: The steps after pooling, each a Dense or l2_normalize().
     """
 
     prompt: str = ""
@@ -83,25 +83,25 @@ class Recipe:
 
 def read_recipe(folder: Path) -> Recipe:
     """Read an encoder's preprocessing and pooling settings. Raises ValueError for an unsupported step."""
-    pooling = _config(folder / "1_Pooling/config.json")
+    pooling = _read_config(folder / "1_Pooling/config.json")
     steps: list[Callable[[F32], F32]] = []
-    for module in _config(folder / "modules.json"):
+    for module in _read_config(folder / "modules.json"):
         kind, path = module["type"].rpartition(".")[2], folder / module["path"]
         if kind == "Pooling":
             pooling = json.loads((path / "config.json").read_bytes())
         elif kind == "Dense":
-            steps.append(_dense(path))
+            steps.append(_read_dense_layer(path))
         elif kind == "Normalize":
-            steps.append(normalized)
+            steps.append(l2_normalize)
         elif kind not in ("Transformer", "Dropout"):
             raise ValueError(f"modules.json lists {module['type']}, which is not supported")
     modes = pooling.get("pooling_mode") or [m for flag, m in _FLAGS.items() if pooling.get(flag)]
     modes = [modes] if isinstance(modes, str) else modes
     if unknown := set(modes) - set(POOLINGS):
         raise ValueError(f"the pooling {min(unknown)} is not supported")
-    prompts = _config(folder / "config_sentence_transformers.json")
+    prompts = _read_config(folder / "config_sentence_transformers.json")
     default = prompts.get("default_prompt_name")
-    transformer = _config(folder / "sentence_bert_config.json")
+    transformer = _read_config(folder / "sentence_bert_config.json")
     return Recipe(
         prompt=prompts["prompts"][default] if default else "",
         lowercase=bool(transformer.get("do_lower_case")),
@@ -112,20 +112,20 @@ def read_recipe(folder: Path) -> Recipe:
     )
 
 
-def _config(file: Path) -> Any:
+def _read_config(file: Path) -> Any:
     return json.loads(file.read_bytes()) if file.exists() else {}
 
 
 def _token_limit(folder: Path) -> int:
     """Return the maximum sequence length that both the tokenizer and the model support."""
     limits = (
-        _config(folder / "tokenizer_config.json").get("model_max_length"),
-        _config(folder / "config.json").get("max_position_embeddings"),
+        _read_config(folder / "tokenizer_config.json").get("model_max_length"),
+        _read_config(folder / "config.json").get("max_position_embeddings"),
     )
     return min((int(limit) for limit in limits if limit and limit > 0), default=FALLBACK_TOKENS)
 
 
-def _dense(folder: Path) -> Dense:
+def _read_dense_layer(folder: Path) -> Dense:
     config = json.loads((folder / "config.json").read_bytes())
     activation = config.get("activation_function", "Tanh").rpartition(".")[2]
     if activation not in _ACTIVATIONS:

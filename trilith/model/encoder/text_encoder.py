@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_128_intdigest
 
-from trilith.model.encoder.files import MODEL, TOKENIZER, encoder_files
-from trilith.model.encoder.recipe import NEEDED_BY, POOLINGS, normalized
+from trilith.model.encoder.files import MODEL, TOKENIZER, locate_encoder_files
+from trilith.model.encoder.recipe import NEEDED_BY, POOLINGS, l2_normalize
 from trilith.model.errors import ModelError
-from trilith.model.extras import import_extra, session_of
+from trilith.model.extras import import_extra, onnx_session
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -45,12 +45,12 @@ class TextEncoder:
         read = import_extra("tokenizers", "text", NEEDED_BY).Tokenizer.from_str(json.dumps(config))
         self._tokenizer = read.compile() if hasattr(read, "compile") else read  # from version 1 on
         # The token that ends every text, if there is one.
-        end = self._tokens("")[-1:]
-        self._end = end if self._tokens("a")[-1:] == end else []
+        end = self._tokenize("")[-1:]
+        self._end_tokens = end if self._tokenize("a")[-1:] == end else []
         self._prompt_tokens = 0
         if files.recipe.prompt and not files.recipe.pools_prompt:
-            self._prompt_tokens = len(self._tokens(files.recipe.prompt)) - len(self._end)
-        self._session = session_of(str(files.path / MODEL), "text")
+            self._prompt_tokens = len(self._tokenize(files.recipe.prompt)) - len(self._end_tokens)
+        self._session = onnx_session(str(files.path / MODEL), "text")
         self._inputs = {
             node.name: np.int32 if node.type == "tensor(int32)" else np.int64
             for node in self._session.get_inputs()
@@ -65,47 +65,47 @@ class TextEncoder:
                 spec.name,
             )
         self._lock = threading.Lock()
-        self._known: OrderedDict[int, F32] = OrderedDict()
-        self.size = len(self._encoded("a"))
+        self._cache: OrderedDict[int, F32] = OrderedDict()
+        self.size = len(self._encode_one("a"))
         if spec.max_tokens is not None:
             try:
-                self._encoded("a " * spec.max_tokens)
+                self._encode_one("a " * spec.max_tokens)
             except Exception as error:  # ONNX Runtime raises plain Exception
                 raise ModelError(
                     f"encoder {spec.name} fails on a text of {spec.max_tokens} tokens; lower max_tokens"
                 ) from error
 
-    def count_new(self, texts: Iterable[str]) -> int:
+    def count_uncached(self, texts: Iterable[str]) -> int:
         """Count the texts that are not in the cache."""
-        return sum(self._key(text) not in self._known for text in texts)
+        return sum(self._cache_key(text) not in self._cache for text in texts)
 
-    def vector(self, text: str) -> F32:
+    def encode(self, text: str) -> F32:
         """Return the embedding of a text as float32[size]. Do not modify the result."""
-        key = self._key(text)
-        found = self._known.get(key)
+        key = self._cache_key(text)
+        found = self._cache.get(key)
         if found is None:
-            found = self._encoded(text)
+            found = self._encode_one(text)
         with self._lock:
-            self._known[key] = found
-            self._known.move_to_end(key)
-            if len(self._known) * found.nbytes > _CACHE_BYTES:
-                self._known.popitem(last=False)
+            self._cache[key] = found
+            self._cache.move_to_end(key)
+            if len(self._cache) * found.nbytes > _CACHE_BYTES:
+                self._cache.popitem(last=False)
         return found
 
-    def _key(self, text: str) -> int:
+    def _cache_key(self, text: str) -> int:
         return xxh3_128_intdigest(text[: self._max_characters].encode())
 
-    def _tokens(self, text: str) -> list[int]:
+    def _tokenize(self, text: str) -> list[int]:
         found = self._tokenizer.encode(text.lower() if self._recipe.lowercase else text)
         pairs = zip(found.ids, found.attention_mask, strict=True)
         return [token for token, is_real in pairs if is_real]
 
-    def _encoded(self, text: str) -> F32:
+    def _encode_one(self, text: str) -> F32:
         """Encode one text by itself. Batching would make the rounding errors depend on the other texts."""
         recipe = self._recipe
-        tokens = self._tokens(recipe.prompt + text[: self._max_characters]) or [0]
+        tokens = self._tokenize(recipe.prompt + text[: self._max_characters]) or [0]
         if len(tokens) > recipe.max_tokens:
-            end = tokens[-1:] if self._spec.is_legacy else self._end
+            end = tokens[-1:] if self._spec.is_legacy else self._end_tokens
             tokens = tokens[: recipe.max_tokens - len(end)] + end
         ids = np.array([tokens])
         given = {"input_ids": ids, "attention_mask": ids * 0 + 1, "token_type_ids": ids * 0}
@@ -115,7 +115,7 @@ class TextEncoder:
         vectors = output.reshape(-1, output.shape[-1]).astype(np.float32)
         if self._is_pooled:
             vector: F32 = vectors[0]
-            return normalized(vector) if recipe.steps[-1:] == (normalized,) else vector
+            return l2_normalize(vector) if recipe.steps[-1:] == (l2_normalize,) else vector
         first = min(self._prompt_tokens, len(vectors) - 1)
         positions = np.arange(first + 1, len(vectors) + 1, dtype=np.float32)
         modes = recipe.pooling or ("mean",)
@@ -126,13 +126,13 @@ class TextEncoder:
 
 
 @cache
-def text_encoder(spec: EncoderSpec) -> TextEncoder:
+def load_text_encoder(spec: EncoderSpec) -> TextEncoder:
     """Load and cache a text encoder. Raises ModelError if loading fails or the checksum does not match."""
-    files = encoder_files(spec)
+    files = locate_encoder_files(spec)
     if spec.checksum not in (None, files.checksum):
         raise ModelError(
             f"encoder {spec.name} in {files.path} differs from the one that the model was trained with; restore its files, "
             "or reset the feature"
         )
-    with spec.blamed():
+    with spec.translate_errors():
         return TextEncoder(spec, files)

@@ -72,8 +72,8 @@ KINDS: Mapping[str, type[Feature]] = {
 # Each creates an enricher from (spec, expires=...), which is used if it has features. They run in this order.
 # Attributes come first, because the others may use them as keys.
 ENRICHERS: tuple[Callable[..., Enricher], ...] = (
-    Attributes.of,
-    AttributeLists.of,
-    StoredVectors.of,
-    Histories.of,
+    Attributes.from_spec,
+    AttributeLists.from_spec,
+    StoredVectors.from_spec,
+    Histories.from_spec,
 )

@@ -9,7 +9,7 @@ import numpy as np
 
 from trilith.model.batch import FidColumn
 from trilith.model.columns.arrow import nulls
-from trilith.model.features.attributes import AttributeEnricher, crosses_of
+from trilith.model.features.attributes import AttributeEnricher, crosses_with
 from trilith.model.features.categorical import MultiValued
 from trilith.model.features.enricher import Enriched, served_column
 from trilith.model.features.entries import as_lists, identities, is_missing, latest_sources
@@ -48,9 +48,9 @@ class AttributeLists(AttributeEnricher):
     table, rule = "@lists", KeepLatest()
 
     @classmethod
-    def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
+    def from_spec(cls, spec: FeatureSpec, *, expires: bool) -> Self:
         found = tuple(f for f in spec.features if isinstance(f, MultiValued) and f.attribute_of)
-        return cls(found, crosses_of(found, spec), expires)
+        return cls(found, crosses_with(found, spec), expires)
 
     @property
     def width(self) -> int:
@@ -61,54 +61,54 @@ class AttributeLists(AttributeEnricher):
         size, updates = examples.batch.size, np.zeros_like(rows)
         for feature, places in zip(self.features, keys.places, strict=True):
             column = examples.columns[feature.name]
-            has_values, column = column.lengths > 0, column.only(~is_missing(column.fids))
+            has_values, column = column.lengths > 0, column.filter_ids(~is_missing(column.fids))
             source, new, written = latest_sources(examples, places, has_values, rows, updates)
-            _write(updates, new, column.take(written, feature.max_values))
+            _write_lists(updates, new, column.take(written, feature.max_values))
             # Each example takes its own values, those of an earlier example, or a stored row.
             chosen = np.where(source > 0, source - 1, size + places)
             chosen = np.where(has_values | (source < 0), np.arange(size), chosen)
-            both = FidColumn.concatenated(
-                [column, stored_lists(rows, slot_prefix(feature.name, feature.slot))]
+            both = FidColumn.concatenate(
+                [column, read_stored_lists(rows, slot_prefix(feature.name, feature.slot))]
             )
             examples.columns[feature.name] = both.take(chosen)
-        self._cross(examples.columns)
+        self._recompute_crosses(examples.columns)
         return Enriched(keys.fids, rows, updates)
 
-    def logged(self, batch: Batch) -> Mapping[str, Column]:
+    def logged_columns(self, batch: Batch) -> Mapping[str, Column]:
         return {
             served_column(feature): as_lists(batch.columns[feature.name])
             for feature in self.features
         }
 
-    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
+    def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         columns = dict(batch.columns)
         for feature in self.features:
-            if rows.says(name := served_column(feature)):
+            if rows.has_typed_column(name := served_column(feature)):
                 served = MultiValued(feature.name, name, feature.slot).extract(rows, {})
                 is_logged = ~nulls(rows.column(feature.name, name))
-                columns[feature.name] = columns[feature.name].replaced(is_logged, served)
-        self._cross(columns)
+                columns[feature.name] = columns[feature.name].with_rows_replaced(is_logged, served)
+        self._recompute_crosses(columns)
         return replace(batch, columns=columns)
 
 
-def stored_lists(rows: F32, prefix: np.uint64) -> FidColumn:
+def read_stored_lists(rows: F32, prefix: np.uint64) -> FidColumn:
     """Return the feature IDs that each row holds, given the prefix of their slot."""
     words = rows.view(np.uint32)
     counts = words[:, _COUNT].astype(np.int64)
-    at, low = _cells(counts)
+    at, low = _value_positions(counts)
     fids = words[at, low + 1].astype(np.uint64) << np.uint64(_HALF_BITS) | words[at, low]
     return FidColumn(fids | prefix, np.append(0, np.cumsum(counts)))
 
 
-def _write(rows: F32, changed: I64, column: FidColumn) -> None:
+def _write_lists(rows: F32, changed: I64, column: FidColumn) -> None:
     """Store the IDs of example i in the row changed[i]."""
     words, values = rows.view(np.uint32), identities(column.fids)
-    at, low = _cells(column.lengths)
+    at, low = _value_positions(column.lengths)
     words[changed, _COUNT] = column.lengths
     words[changed[at], low + 1], words[changed[at], low] = np.divmod(values, 1 << _HALF_BITS)
 
 
-def _cells(counts: I64) -> tuple[I64, I64]:
+def _value_positions(counts: I64) -> tuple[I64, I64]:
     """Return the row and the first word of each value, given the number of values in each row."""
     at = np.repeat(np.arange(len(counts)), counts)
     return at, _VALUES + 2 * (np.arange(len(at)) - (np.cumsum(counts) - counts)[at])

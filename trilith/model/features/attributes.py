@@ -10,7 +10,7 @@ import pyarrow as pa
 from xxhash import xxh3_64_intdigest
 
 from trilith.model.batch import FidColumn
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.cross import Cross
 from trilith.model.features.enricher import Enriched, Enricher, Examples, served_column
 from trilith.model.features.entries import (
@@ -20,7 +20,7 @@ from trilith.model.features.entries import (
     is_missing,
     latest_entries,
 )
-from trilith.model.features.exact_numbers import Exact, packed, unpacked
+from trilith.model.features.exact_numbers import Exact, pack_exact_numbers, unpack_exact_numbers
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.fids import IDENTITY_MASK, slot_prefix
 from trilith.ps.merge_rules import AppendLatest
@@ -58,11 +58,11 @@ class AttributeEnricher(Enricher):
         return (*super().id_columns, *(cross.name for cross in self.crosses))
 
     def keys(self, examples: Examples) -> Keys:
-        return examples.keys([*map(attribute_key_of, self.features)])
+        return examples.keys([*map(attribute_owner_and_salt, self.features)])
 
-    def _cross(self, columns: dict[str, FidColumn]) -> None:
+    def _recompute_crosses(self, columns: dict[str, FidColumn]) -> None:
         for cross in self.crosses:
-            columns[cross.name] = cross.crossed(columns)
+            columns[cross.name] = cross.cross_fids(columns)
 
 
 @dataclass(frozen=True)
@@ -84,17 +84,17 @@ class Attributes(AttributeEnricher):
     table, rule, width = "@attributes", AppendLatest(), ENTRY_WIDTH
 
     @classmethod
-    def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
+    def from_spec(cls, spec: FeatureSpec, *, expires: bool) -> Self:
         own = (feature for feature in spec.features if feature.attribute_of)
         found = tuple(feature for feature in own if not (feature.is_vector or feature.has_many))
         return cls(
-            found, crosses_of(found, spec), spec.layout.numbers, expires, spec.filtered_numbers
+            found, crosses_with(found, spec), spec.layout.numbers, expires, spec.filterable_numerics
         )
 
     def keys(self, examples: Examples) -> Keys:
         filtered = () if examples.batch.exact is None else self.filtered
         exact = [key for feature in filtered for key in _exact_keys(feature)[1:]]
-        return examples.keys([*map(attribute_key_of, self.features), *exact])
+        return examples.keys([*map(attribute_owner_and_salt, self.features), *exact])
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
@@ -102,8 +102,8 @@ class Attributes(AttributeEnricher):
         updates, exact = np.zeros_like(rows), examples.batch.exact
         parts = iter(keys.places[len(self.features) :])
         for number, values in zip(self.filtered, () if exact is None else exact.T, strict=False):
-            given = examples.storing(~np.isnan(values))
-            for bits in packed(values, dense[:, self.numbers.index(number.name)]):
+            given = examples.mask_to_store(~np.isnan(values))
+            for bits in pack_exact_numbers(values, dense[:, self.numbers.index(number.name)]):
                 entries = SequenceEntries(given, bits.view(np.int64))
                 latest_entries(examples, next(parts), entries, rows.copy(), updates, 1)
         for feature, places in zip(self.features, keys.places, strict=False):
@@ -113,7 +113,7 @@ class Attributes(AttributeEnricher):
             else:
                 numbers = dense[:, self.numbers.index(feature.name)]
                 lacks, bits = np.isnan(numbers), numbers.copy().view(np.uint32).astype(np.uint64)
-            entries = SequenceEntries(examples.storing(~lacks), bits.view(np.int64))
+            entries = SequenceEntries(examples.mask_to_store(~lacks), bits.view(np.int64))
             found = latest_entries(examples, places, entries, rows.copy(), updates, 1)
             assert found.offsets is not None  # noqa: S101  # latest_entries() sets them
             has_one = np.diff(found.offsets) > 0
@@ -125,11 +125,11 @@ class Attributes(AttributeEnricher):
                 columns[feature.name] = FidColumn(values)
             elif isinstance(feature, DenseFeature):
                 numbers[filled] = last.astype(np.uint32).view(np.float32)
-                numbers[lacks & ~has_one] = feature.without
-        self._cross(columns)
+                numbers[lacks & ~has_one] = feature.default_input
+        self._recompute_crosses(columns)
         return Enriched(keys.fids, rows, updates)
 
-    def exact(self, feature: Numeric, batch: Batch, pull: Pull) -> Exact:
+    def exact_values(self, feature: Numeric, batch: Batch, pull: Pull) -> Exact:
         """Return each example's stored exact value of a numeric feature, or NaN if none is stored.
 
         If an older checkpoint has only the transformed model input, the value is estimated from that input.
@@ -144,12 +144,12 @@ class Attributes(AttributeEnricher):
             there[at] = latest.lengths > 0
             bits[at, there[at]] = latest.fids
         inputs = np.where(there[0], bits[0].astype(np.uint32).view(np.float32), np.float32(np.nan))
-        found = unpacked(bits[1], bits[2], inputs)
+        found = unpack_exact_numbers(bits[1], bits[2], inputs)
         if (inexact := np.isnan(found) & there[0]).any():
-            found[inexact] = feature.estimated(inputs[inexact])
+            found[inexact] = feature.estimate_raw_values(inputs[inexact])
         return found
 
-    def logged(self, batch: Batch) -> Mapping[str, Column]:
+    def logged_columns(self, batch: Batch) -> Mapping[str, Column]:
         """Return the attribute values for the impression log, as integer bit patterns to avoid rounding."""
         return {
             served_column(feature): pa.array(
@@ -162,11 +162,11 @@ class Attributes(AttributeEnricher):
             for feature in self.features
         }
 
-    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
+    def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         columns, dense = dict(batch.columns), batch.dense.copy()
         for feature in self.features:
-            column = rows.optional(feature.name, served_column(feature))
-            served = np.empty(0) if column is None else numbers_of(column).values
+            column = rows.optional_column(feature.name, served_column(feature))
+            served = np.empty(0) if column is None else parse_numbers(column).values
             there = np.flatnonzero((served >= 0) & (served <= IDENTITY_MASK))
             bits = served[there].astype(np.uint64)
             if isinstance(feature, FidFeature):
@@ -176,12 +176,12 @@ class Attributes(AttributeEnricher):
             elif isinstance(feature, DenseFeature):
                 numbers = dense[:, self.numbers.index(feature.name)]
                 numbers[there] = bits.astype(np.uint32).view(np.float32)
-                numbers[~np.isfinite(numbers)] = feature.without
-        self._cross(columns)
+                numbers[~np.isfinite(numbers)] = feature.default_input
+        self._recompute_crosses(columns)
         return replace(batch, columns=columns, dense=dense)
 
 
-def crosses_of(features: Sequence[Feature], spec: FeatureSpec) -> tuple[Cross, ...]:
+def crosses_with(features: Sequence[Feature], spec: FeatureSpec) -> tuple[Cross, ...]:
     """Return the crosses that include any of the features."""
     names = {feature.name for feature in features}
     return tuple(f for f in spec.features if isinstance(f, Cross) and not names.isdisjoint(f.of))
@@ -189,12 +189,14 @@ def crosses_of(features: Sequence[Feature], spec: FeatureSpec) -> tuple[Cross, .
 
 def _exact_keys(feature: Numeric) -> list[tuple[str, np.uint64]]:
     """Return the three storage keys of a numeric attribute: its model input, and its exact value in two."""
-    owner, salt = attribute_key_of(feature)
+    owner, salt = attribute_owner_and_salt(feature)
     return [(owner, salt ^ np.uint64(part)) for part in (0, *_PARTS)]
 
 
-def attribute_key_of(feature: Feature) -> tuple[str, np.uint64]:
+def attribute_owner_and_salt(feature: Feature) -> tuple[str, np.uint64]:
     """Return the ID feature that an attribute belongs to, and a salt hashed from the attribute's settings."""
-    settings = sorted((k, str(v)) for k, v in feature.identity().items() if k not in _BESIDE)
+    settings = sorted(
+        (k, str(v)) for k, v in feature.identity_settings().items() if k not in _BESIDE
+    )
     salt = xxh3_64_intdigest(repr((feature.kind, settings)).encode()) & IDENTITY_MASK
     return feature.attribute_of or "", np.uint64(salt)

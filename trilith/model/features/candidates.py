@@ -51,7 +51,7 @@ class Candidates(NamedTuple):
     def with_numbers(self, numbers: F32) -> Candidates:
         return self if numbers is self.numbers else self._replace(numbers=numbers)
 
-    def inputs(self) -> Inputs:
+    def to_inputs(self) -> Inputs:
         """Expand the candidates into regular inputs for a model's forward(), repeating the shared fields."""
         fields, n, shared = self.layout.fields, self.size, self.shared
         whole = np.empty((len(fields), n), np.int64)

@@ -9,9 +9,9 @@ import pyarrow.types as pt
 
 from trilith.base.section import Name, key, section
 from trilith.model.batch import FidColumn
-from trilith.model.columns.arrow import is_list, lists_of
-from trilith.model.columns.list_parsing import NO_LIST, parts_of
-from trilith.model.columns.values import identifiers
+from trilith.model.columns.arrow import as_lists, is_list
+from trilith.model.columns.list_parsing import NO_LIST, split_values
+from trilith.model.columns.values import to_identifiers
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import (
     DEFAULT_TABLE,
@@ -53,10 +53,10 @@ class Categorical(ValueFeature):
         Raises FeatureError if the column is missing.
         """
         del done
-        return FidColumn(self.identified(rows)[0])
+        return FidColumn(self.fids_and_values(rows)[0])
 
-    def identified(self, rows: InputRows) -> tuple[U64, Column]:
-        column = rows.identifiers(self.name, self.column)
+    def fids_and_values(self, rows: InputRows) -> tuple[U64, Column]:
+        column = rows.id_column(self.name, self.column)
         return column_fids(slot_prefix(self.name, self.slot), column, rows.missing), column
 
 
@@ -94,12 +94,12 @@ class MultiValued(ValueFeature):
         if self.separator == "":
             raise FeatureError(self.name, "separator is empty; omit it for list columns")
 
-    def identity(self) -> dict[str, Any]:
-        settings = ValueFeature.identity(self)
+    def identity_settings(self) -> dict[str, Any]:
+        settings = ValueFeature.identity_settings(self)
         del settings["max_values"]
         return settings
 
-    def meaning(self) -> dict[str, str]:
+    def trained_settings(self) -> dict[str, str]:
         settings = {"column": self.column, "pooling": self.pooling}
         if self.separator is not None:
             # Omit an unset separator, so that a feature can gain or lose one without a reset.
@@ -114,35 +114,35 @@ class MultiValued(ValueFeature):
         an example may have none. Repeated values count each time.
         """
         del done
-        fids, _, offsets = self._values(rows)
+        fids, _, offsets = self._extract_values(rows)
         present = fids != missing_fid(slot_prefix(self.name, self.slot))
-        found = FidColumn(fids, offsets).only(present)
+        found = FidColumn(fids, offsets).filter_ids(present)
         if self.attribute_of is not None:
             problem = f"has more than {self.max_values} values; raise the feature's max_values"
             rows.reject(found.lengths > self.max_values, self.name, self.column, problem)
         return found
 
-    def identified(self, rows: InputRows) -> tuple[U64, Column]:
-        return self._values(rows)[:2]
+    def fids_and_values(self, rows: InputRows) -> tuple[U64, Column]:
+        return self._extract_values(rows)[:2]
 
-    def _values(self, rows: InputRows) -> tuple[U64, Column, I64]:
+    def _extract_values(self, rows: InputRows) -> tuple[U64, Column, I64]:
         """Return the feature IDs of all values, the values, and the row offsets (int64[n + 1])."""
         column = rows.column(self.name, self.column)
-        lists = lists_of(column)
-        values, failed = identifiers(lists.values)
+        lists = as_lists(column)
+        values, failed = to_identifiers(lists.values)
         if failed is not None:
-            self._reject(rows, lists.offsets, failed, NOT_TEXT)
+            self._reject_rows(rows, lists.offsets, failed, NOT_TEXT)
         offsets = lists.offsets
         if pt.is_string(values.type):
-            parts = parts_of(values, self.separator, in_lists=is_list(column.type))
+            parts = split_values(values, self.separator, in_lists=is_list(column.type))
             if parts is not None:
                 if parts.broken is not None:
-                    self._reject(rows, offsets, parts.broken, NO_LIST)
+                    self._reject_rows(rows, offsets, parts.broken, NO_LIST)
                 offsets, values = parts.lists.offsets[offsets], parts.lists.values
         fids = column_fids(slot_prefix(self.name, self.slot), values, rows.missing)
         return fids, values, offsets
 
-    def _reject(self, rows: InputRows, offsets: I64, bad: Bool, problem: str) -> None:
+    def _reject_rows(self, rows: InputRows, offsets: I64, bad: Bool, problem: str) -> None:
         """Reject the rows that contain a bad value. Row i's values start at offsets[i]."""
         at = np.searchsorted(offsets, np.flatnonzero(bad), side="right") - 1
         rows.reject(np.isin(np.arange(rows.size), at), self.name, self.column, problem)

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from trilith.base.section import key, section
 from trilith.model.batch import FidColumn
-from trilith.model.columns.zones import zone_named
+from trilith.model.columns.zones import load_zone
 from trilith.model.errors import FeatureError
-from trilith.model.features.feature import DEFAULT_TABLE, FidFeature, number
+from trilith.model.features.feature import DEFAULT_TABLE, FidFeature, format_exact_number
 from trilith.model.fids import integer_fids, slot_prefix
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class _ClockFeature(FidFeature):
             if self.utc_offset_hours:
                 raise FeatureError(self.name, "set either zone or utc_offset_hours, not both")
             try:
-                zone_named(self.zone)
+                load_zone(self.zone)
             except ValueError as error:
                 raise FeatureError(self.name, str(error)) from error
         if not -24 < self.utc_offset_hours < 24:
@@ -63,14 +63,14 @@ class _ClockFeature(FidFeature):
                 self.name, f"utc_offset_hours {self.utc_offset_hours} is not between -24 and 24"
             )
 
-    def meaning(self) -> dict[str, str]:
+    def trained_settings(self) -> dict[str, str]:
         if self.zone is not None:
             return {"zone": self.zone}
-        return {"utc_offset_hours": number(self.utc_offset_hours)}
+        return {"utc_offset_hours": format_exact_number(self.utc_offset_hours)}
 
     def _local_us(self, rows: InputRows) -> I64:
         if self.zone is not None:
-            return zone_named(self.zone).local_us(rows.event_ts_us)
+            return load_zone(self.zone).to_local_us(rows.event_ts_us)
         return rows.event_ts_us + round(self.utc_offset_hours * _HOUR_US)
 
 

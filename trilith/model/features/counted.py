@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.columns.arrow import nulls
-from trilith.model.columns.packed import members_of, pack, packed_name, unpack
+from trilith.model.columns.packed import pack_column, packed_members, packed_name, unpack_column
 from trilith.model.features.enricher import Enricher
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ class CountingEnricher(Enricher):
     """An enricher whose features are adjacent dense inputs, after all those that records give."""
 
     @abstractmethod
-    def within(self, dense: F32) -> F32:
+    def inputs_view(self, dense: F32) -> F32:
         """Return a view (float32[n, k]) of this enricher's inputs."""
 
     @cached_property
@@ -38,31 +38,31 @@ class CountingEnricher(Enricher):
         """The name of the packed column in which impressions carry these statistics."""
         return packed_name(self.names)
 
-    def logged(self, batch: Batch) -> Mapping[str, Any]:
-        return {self.column: pack(self.within(batch.dense))}
+    def logged_columns(self, batch: Batch) -> Mapping[str, Any]:
+        return {self.column: pack_column(self.inputs_view(batch.dense))}
 
     def read_logged(self, rows: InputRows, out: F32) -> None:
         """Copy the logged statistics to `out` (float32[n, k]), and reject invalid rows."""
-        read_packed(rows, self.names, out)
+        read_packed_values(rows, self.names, out)
 
-    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
+    def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         """Return the batch unchanged, because feature extraction already read the logged statistics."""
         del rows
         return batch
 
 
-def read_packed(rows: InputRows, names: tuple[str, ...], out: F32) -> None:
+def read_packed_values(rows: InputRows, names: tuple[str, ...], out: F32) -> None:
     """Copy the values with these names from the rows' packed columns to `out`, and reject invalid rows.
 
     Another model may have logged other values, of which those that both models use are copied. The column
     with exactly these names takes precedence.
     """
-    for name in sorted(rows.names, key=lambda name: members_of(name) == names):
-        members = members_of(name)
-        if not members or {*members}.isdisjoint(names) or not rows.says(name):
+    for name in sorted(rows.names, key=lambda name: packed_members(name) == names):
+        members = packed_members(name)
+        if not members or {*members}.isdisjoint(names) or not rows.has_typed_column(name):
             continue
         column = rows.column(SUBJECT, name)
-        values, is_valid = unpack(column, len(members))
+        values, is_valid = unpack_column(column, len(members))
         is_bad = ~is_valid & ~nulls(column)
         if np.isinf(values).any():
             is_bad[is_valid] = np.isinf(values).any(axis=1)

@@ -44,10 +44,10 @@ class Cross(FidFeature):
             raise FeatureError(self.name, "a cross needs two or more different features")
 
     @property
-    def members(self) -> tuple[str, ...]:
+    def member_names(self) -> tuple[str, ...]:
         return self.of
 
-    def among(self, others: Mapping[str, Feature]) -> Self:
+    def resolve(self, others: Mapping[str, Feature]) -> Self:
         multi = []
         for name in self.of:
             member = others.get(name)
@@ -56,7 +56,7 @@ class Cross(FidFeature):
                     self.name,
                     f"this cross lists the unknown feature {name!r}; correct its `of` setting",
                 )
-            if not isinstance(member, FidFeature) or member.members:
+            if not isinstance(member, FidFeature) or member.member_names:
                 kind = type(member).__name__.lower()
                 raise FeatureError(
                     self.name,
@@ -74,9 +74,9 @@ class Cross(FidFeature):
 
     def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
         del rows
-        return self.crossed(done)
+        return self.cross_fids(done)
 
-    def crossed(self, done: Mapping[str, FidColumn]) -> FidColumn:
+    def cross_fids(self, done: Mapping[str, FidColumn]) -> FidColumn:
         """Hash the crossed features' IDs into one ID per example (or per value, if multi-valued)."""
         members = [done[name] for name in self.of]
         offsets = next((m.offsets for m in members if m.offsets is not None), None)

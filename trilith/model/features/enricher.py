@@ -61,7 +61,7 @@ class Examples:
     now_us: In serving, the event time at which state is read.
     views: A mask of the impressions, as opposed to later user actions. None means all examples.
     stores: A mask of the examples whose attributes are stored. None means those of `views`.
-    numbers: The values of FeatureSpec.counted_numbers, if there are any.
+    numbers: The values of FeatureSpec.averaged_columns, if there are any.
     needs_inputs: False if the batch only updates state and is not used for training.
     is_scratch: Whether `batch.dense` may be overwritten, and is uninitialized where enrichers write.
     variables: The model's dense variables, if an enricher `needs_variables`.
@@ -94,7 +94,7 @@ class Examples:
         count = slate_offsets(groups.view(np.uint64), batch.event_ts_us, slates, ticks)
         return cls(batch, slates=slates[:count], ticks=ticks, **options)
 
-    def storing(self, given: Bool) -> Bool:
+    def mask_to_store(self, given: Bool) -> Bool:
         """Narrow a mask of the examples that have an attribute to those whose value is stored."""
         allowed = self.views if self.stores is None else self.stores
         return given if allowed is None else given & allowed
@@ -116,7 +116,7 @@ class Examples:
         places[is_anonymous(np.concatenate(ids))] = -1
         return Keys(fids, places.reshape(len(keys), -1))
 
-    def enriched(self) -> Batch:
+    def to_batch(self) -> Batch:
         """Return the batch with the filled-in feature values."""
         return replace(self.batch, columns=self.columns, dense=self.dense)
 
@@ -172,11 +172,11 @@ class Enricher(ABC):
         """
 
     @abstractmethod
-    def logged(self, batch: Batch) -> Mapping[str, Column]:
+    def logged_columns(self, batch: Batch) -> Mapping[str, Column]:
         """Return the filled-in values of a batch as columns for the impression log."""
 
     @abstractmethod
-    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
+    def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         """Return the batch with the feature values logged at serving time, and defaults for missing values."""
 
 

@@ -8,11 +8,11 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.batch import FidColumn
-from trilith.model.columns.arrow import Lists
+from trilith.model.columns.arrow import ListColumn
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.kernels.sequences import look_up_and_record
-from trilith.ps.merge_rules import words_of
-from trilith.ps.state.event_order import ENTRY, ORDER_WORDS, orders_of
+from trilith.ps.merge_rules import as_uint32
+from trilith.ps.state.event_order import ENTRY, ORDER_WORDS, sort_keys
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
@@ -42,8 +42,8 @@ def latest_entries(
         # Serving reads the batch as one slate, so that no candidate's values reach another.
         slates, ticks = np.array([0, batch.size]), np.ones(batch.size, np.int64)
     out, offsets = np.empty(batch.size * most, np.uint64), np.empty(batch.size + 1, np.int64)
-    times = slates, ticks, orders_of(batch.event_ts_us, batch.ranks)
-    words = words_of(rows), words_of(updates)
+    times = slates, ticks, sort_keys(batch.event_ts_us, batch.ranks)
+    words = as_uint32(rows), as_uint32(updates)
     look_up_and_record(places, *times, *entries, *words, rows.shape[1], most, out, offsets)
     return FidColumn(out[: offsets[-1]], offsets)
 
@@ -71,7 +71,7 @@ def latest_sources(
     size = examples.batch.size
     last, added = np.zeros((2, len(rows), ENTRY_WIDTH), np.float32)
     last[:, 0], last[:, ENTRY:] = rows[:, 0], rows[:, -ORDER_WORDS:]
-    entries = SequenceEntries(examples.storing(given), 1 + np.arange(size))
+    entries = SequenceEntries(examples.mask_to_store(given), 1 + np.arange(size))
     found = latest_entries(examples, places, entries, last, added, 1)
     read = np.full(size, -1)
     read[found.lengths > 0] = found.fids
@@ -95,4 +95,4 @@ def identities(fids: U64) -> I64:
 def as_lists(column: FidColumn) -> Column:
     """Return each example's identities as one list, for the impression log."""
     offsets = np.append(0, np.cumsum(column.lengths))
-    return Lists(offsets, pa.array(identities(column.fids))).column
+    return ListColumn(offsets, pa.array(identities(column.fids))).column

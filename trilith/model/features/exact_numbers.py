@@ -14,14 +14,14 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import plain, take
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.columns.values import texts
+from trilith.model.columns.arrow import simplify, take_rows
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.values import as_strings
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.model.columns.arrow import Column
-    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.columns.missing import MissingStrings
 
 Exact: TypeAlias = npt.NDArray[np.complex128]
 
@@ -33,22 +33,24 @@ _OFFSET = 2_048
 _MIX = np.uint64(0x9E3779B97F4A7C15)
 
 
-def exact_numbers(column: Column, missing: MissingTexts) -> Exact:
+def read_exact_numbers(column: Column, missing: MissingStrings) -> Exact:
     """Read a column as numbers without rounding 64-bit integers. A float32 is read as its printed decimal."""
-    column = plain(column)
+    column = simplify(column)
     if pt.is_float32(column.type) or pt.is_decimal(column.type):
         column = column.cast(pa.string())
-    values = numbers_of(column, missing).values
+    values = parse_numbers(column, missing).values
     found = values.astype(np.complex128)
     rows = np.flatnonzero((np.abs(values) >= LEAST_ROUNDED) & (np.abs(values) <= MOST_ROUNDED))
     if len(rows):
-        for row, text in zip(rows.tolist(), texts(take(column, rows))[0].to_pylist(), strict=True):
+        for row, text in zip(
+            rows.tolist(), as_strings(take_rows(column, rows))[0].to_pylist(), strict=True
+        ):
             if digits := _INTEGER.fullmatch(text or ""):
                 found.imag[row] = int(digits[1]) - int(values[row])
     return found
 
 
-def packed(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
+def pack_exact_numbers(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
     """Encode each exact number as two 48-bit integers. `inputs` holds the numbers as the model sees them.
 
     The two integers and the model input are stored in separate table rows, so the second integer includes a
@@ -60,8 +62,8 @@ def packed(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
     return high, low | _checksum(high, inputs)
 
 
-def unpacked(high: U64, low: U64, inputs: F32) -> Exact:
-    """Decode the exact numbers that packed() encoded. Absent entries and checksum mismatches give NaN."""
+def unpack_exact_numbers(high: U64, low: U64, inputs: F32) -> Exact:
+    """Decode the exact numbers that pack_exact_numbers() encoded. Absent entries and checksum mismatches give NaN."""
     found = (high << np.uint64(16) | low >> np.uint64(32)).view(np.float64).astype(np.complex128)
     found.imag = (low >> np.uint64(20) & np.uint64(0xFFF)).astype(np.float64) - _OFFSET
     found[(low == 0) | (low & np.uint64(0xFFFFF) != _checksum(high, inputs))] = np.nan

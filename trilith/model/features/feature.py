@@ -49,7 +49,7 @@ class Feature:
     extract() needs, which lets serving.predict.fast_path compute the feature without Arrow:
 
     - id: one column, hashed by model.fids, which a kernel can do directly from a request.
-    - number: InputRows.numbers() of its columns.
+    - number: InputRows.numeric_column() of its columns.
     - time: only the event time.
     - features: the IDs of its member features.
     - values: anything else from its columns.
@@ -71,7 +71,7 @@ class Feature:
             """The feature's name in checkpoint stores and requests."""
 
     @classmethod
-    def of_job(cls, settings: Mapping[str, Any], *, is_unscaled: bool) -> Self:
+    def from_settings(cls, settings: Mapping[str, Any], *, is_unscaled: bool) -> Self:
         """Create the feature from its job-file settings. Raises FeatureError if they are invalid.
 
         is_unscaled: True if the job resumes a model that was trained on this feature without normalization.
@@ -87,14 +87,14 @@ class Feature:
         return ()
 
     @property
-    def members(self) -> tuple[str, ...]:
+    def member_names(self) -> tuple[str, ...]:
         """The names of the features whose IDs this feature combines (`of` in a job file)."""
         return ()
 
-    def among(self, others: Mapping[str, Feature]) -> Self:
+    def resolve(self, others: Mapping[str, Feature]) -> Self:
         """Resolve this feature's references to `others`. Raises FeatureError if a reference is invalid."""
         if self.attribute_of is not None:
-            found = with_one_id(self, "an attribute", self.attribute_of, others)
+            found = require_single_id_feature(self, "an attribute", self.attribute_of, others)
             if found.attribute_of is not None:
                 raise FeatureError(
                     self.name,
@@ -109,7 +109,7 @@ class Feature:
         return None
 
     @property
-    def is_remembered(self) -> bool:
+    def is_stateful(self) -> bool:
         """Whether the feature's values are filled in from stored state, as for histories and attributes."""
         return self.attribute_of is not None
 
@@ -119,16 +119,16 @@ class Feature:
         return False
 
     @property
-    def loads(self) -> tuple[str, ...]:
+    def dependencies(self) -> tuple[str, ...]:
         """The names of the external models or code that the feature runs."""
         return ()
 
-    def beside(self, folder: Path) -> Self:
+    def with_folder(self, folder: Path) -> Self:
         """Return a copy of the feature that looks for its external files, such as an encoder, in `folder`."""
         del folder
         return self
 
-    def identity(self) -> dict[str, Any]:
+    def identity_settings(self) -> dict[str, Any]:
         """Return the feature's settings for the model fingerprint. Newer options are omitted if unset."""
         mine: Any = self
         settings = asdict(mine)
@@ -136,11 +136,11 @@ class Feature:
             settings.pop("attribute_of", None)
         return settings
 
-    def meaning(self) -> dict[str, str]:
+    def trained_settings(self) -> dict[str, str]:
         """Return the settings that the trained weights depend on. Checkpoints record them to detect changes."""
         return {
-            name: number(value) if isinstance(value, float) else str(value)
-            for name, value in self.identity().items()
+            name: format_exact_number(value) if isinstance(value, float) else str(value)
+            for name, value in self.identity_settings().items()
             if name not in ("name", "slot", "table", "of", "attribute_of") and value is not None
         }
 
@@ -173,7 +173,7 @@ class FidFeature(Feature):
         return None
 
     @property
-    def longest(self) -> int | None:
+    def max_ids(self) -> int | None:
         """The maximum number of IDs per example of a multi-valued feature, or None if it is unlimited."""
         return None
 
@@ -202,7 +202,7 @@ class ValueFeature(FidFeature):
         """The delimiter at which strings are split into values, or None."""
         return None
 
-    def identified(self, rows: InputRows) -> tuple[U64, Column]:
+    def fids_and_values(self, rows: InputRows) -> tuple[U64, Column]:
         """Return all values' feature IDs (uint64[m]) and the values themselves, including missing ones."""
         raise NotImplementedError
 
@@ -218,7 +218,7 @@ class DenseFeature(Feature):
         return 1
 
     @property
-    def inputs(self) -> tuple[str, ...]:
+    def input_names(self) -> tuple[str, ...]:
         """The names of the feature's dense inputs: NAME, then 1<tab>NAME, 2<tab>NAME and so on."""
         return (self.name, *(f"{at}\t{self.name}" for at in range(1, self.size)))
 
@@ -231,12 +231,12 @@ class DenseFeature(Feature):
         return False
 
     @property
-    def without(self) -> float:
+    def default_input(self) -> float:
         """The default model input, used if the value is missing and no earlier value is stored."""
-        return self.unknown
+        return self.neutral_input
 
     @property
-    def unknown(self) -> float:
+    def neutral_input(self) -> float:
         """The neutral model input, which carries no information about the value."""
         return 0.0
 
@@ -245,7 +245,7 @@ class DenseFeature(Feature):
         raise NotImplementedError
 
 
-def with_one_id(
+def require_single_id_feature(
     feature: Feature, what: str, name: str, others: Mapping[str, Feature]
 ) -> FidFeature:
     """Look up a referenced feature. Raises FeatureError unless it exists and has one ID per example."""
@@ -254,7 +254,7 @@ def with_one_id(
         raise FeatureError(
             feature.name, f"this feature is {what} of {name!r}, but there is no such feature"
         )
-    parts = (found, *map(others.get, found.members))
+    parts = (found, *map(others.get, found.member_names))
     several = any(isinstance(part, FidFeature) and part.has_many for part in parts)
     if several or not isinstance(found, FidFeature):
         raise FeatureError(
@@ -265,6 +265,6 @@ def with_one_id(
     return found
 
 
-def number(value: float) -> str:
+def format_exact_number(value: float) -> str:
     """Format a number exactly and without a trailing ".0", such as 50 or 0.1."""
     return repr(float(value)).removesuffix(".0")

@@ -30,7 +30,7 @@ class Flat(NamedTuple):
     field_offsets: I64 | None
     values: F32 | None
 
-    def part(self, rows: slice, fields: int) -> Flat:
+    def slice(self, rows: slice, fields: int) -> Flat:
         """Return the feature IDs of a contiguous range of examples, as views where possible."""
         offsets = self.offsets[rows.start : rows.stop + 1]
         begin, end = offsets[0], offsets[-1]
@@ -56,32 +56,34 @@ class Flattener:
         """Return the same arrays as flatten(). They may be views, so do not modify them."""
         columns = batch.columns
         if not isinstance(columns, ColumnSlices):
-            return flatten(batch, self._fields)
+            return flatten_fids(batch, self._fields)
         if self._last is None or self._last[0] is not columns.whole:
-            self._last = columns.whole, _flat(columns.whole, columns.whole_size, self._fields)
-        return self._last[1].part(columns.rows, len(self._fields))
+            self._last = columns.whole, _flatten(columns.whole, columns.whole_size, self._fields)
+        return self._last[1].slice(columns.rows, len(self._fields))
 
 
-def flatten(batch: Batch, fields: Sequence[FidField]) -> Flat:
+def flatten_fids(batch: Batch, fields: Sequence[FidField]) -> Flat:
     """Copy a batch's feature IDs into example-major arrays. Attention-pooled fields are left empty."""
-    return _flat(batch.columns, batch.size, fields)
+    return _flatten(batch.columns, batch.size, fields)
 
 
-def flat_places(batch: Batch, fields: Sequence[FidField], lookup: Lookup) -> I64:
+def flat_lookup_indices(batch: Batch, fields: Sequence[FidField], lookup: Lookup) -> I64:
     """Return the index in lookup.fids of each feature ID that flatten() returns."""
-    if all(not field.is_attended and batch.columns[field.name].offsets is None for field in fields):
-        by_field = lookup.places([field.name for field in fields])
+    if all(
+        not field.uses_attention and batch.columns[field.name].offsets is None for field in fields
+    ):
+        by_field = lookup.inverse_index([field.name for field in fields])
         return by_field.reshape(len(fields), batch.size).T.flatten()
     columns = {
         name: FidColumn(places.view(np.uint64), batch.columns[name].offsets)
         for name, places in lookup.inverse.items()
     }
-    return _flat(columns, batch.size, fields).fids.view(np.int64)
+    return _flatten(columns, batch.size, fields).fids.view(np.int64)
 
 
-def _flat(named: Mapping[str, FidColumn], size: int, fields: Sequence[FidField]) -> Flat:
+def _flatten(named: Mapping[str, FidColumn], size: int, fields: Sequence[FidField]) -> Flat:
     columns = [
-        FidColumn.empty(size) if field.is_attended else named[field.name] for field in fields
+        FidColumn.empty(size) if field.uses_attention else named[field.name] for field in fields
     ]
     if all(column.offsets is None for column in columns):
         whole = [np.ascontiguousarray(column.fids) for column in columns]

@@ -24,7 +24,7 @@ from trilith.model.features.feature import (
     DEFAULT_TABLE,
     AnyPooling,
     FidFeature,
-    with_one_id,
+    require_single_id_feature,
 )
 from trilith.model.fids import IDENTITY_MASK, is_anonymous, slot_prefix
 from trilith.ps.merge_rules import AppendLatest
@@ -72,11 +72,11 @@ class History(FidFeature):
     table: str = DEFAULT_TABLE
 
     @property
-    def members(self) -> tuple[str, ...]:
+    def member_names(self) -> tuple[str, ...]:
         return (self.of, self.by)
 
     @property
-    def is_remembered(self) -> bool:
+    def is_stateful(self) -> bool:
         return True
 
     @property
@@ -84,15 +84,17 @@ class History(FidFeature):
         return self.of
 
     @property
-    def longest(self) -> int:
+    def max_ids(self) -> int:
         return self.last
 
-    def meaning(self) -> dict[str, str]:
+    def trained_settings(self) -> dict[str, str]:
         """Return the settings that the trained weights depend on. The history length can change freely."""
         return {"pooling": self.pooling}
 
-    def among(self, others: Mapping[str, Feature]) -> Self:
-        item, _ = (with_one_id(self, "a history", name, others) for name in self.members)
+    def resolve(self, others: Mapping[str, Feature]) -> Self:
+        item, _ = (
+            require_single_id_feature(self, "a history", name, others) for name in self.member_names
+        )
         return replace(self, slot=item.slot, table=item.table)
 
     def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
@@ -111,7 +113,7 @@ class Histories(Enricher):
     table, rule = "@histories", AppendLatest()
 
     @classmethod
-    def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
+    def from_spec(cls, spec: FeatureSpec, *, expires: bool) -> Self:
         return cls(
             tuple(feature for feature in spec.features if isinstance(feature, History)), expires
         )
@@ -127,7 +129,7 @@ class Histories(Enricher):
     def keys(self, examples: Examples) -> Keys:
         return examples.keys([(feature.by, _salt(feature)) for feature in self.features])
 
-    def merged(self, feature: History, owners: U64, pull: Pull) -> FidColumn:
+    def merged_history(self, feature: History, owners: U64, pull: Pull) -> FidColumn:
         """Return one example's history, with the latest items of all `owners`, which are IDs of `feature.by`."""
         keys = np.unique(owners[~is_anonymous(owners)]) ^ _salt(feature)
         row = np.zeros((1, self.width), np.float32)
@@ -152,19 +154,19 @@ class Histories(Enricher):
             examples.columns[feature.name] = replace(found, fids=fids)
         return Enriched(keys.fids, rows, updates)
 
-    def logged(self, batch: Batch) -> Mapping[str, Column]:
+    def logged_columns(self, batch: Batch) -> Mapping[str, Column]:
         return {
             served_column(feature): as_lists(batch.columns[feature.name])
             for feature in self.features
         }
 
-    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
+    def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         columns = dict(batch.columns)
         for feature in self.features:
             name = served_column(feature)
-            if rows.says(name):
+            if rows.has_typed_column(name):
                 served = MultiValued(feature.name, name, feature.slot).extract(rows, {})
-                both = FidColumn.concatenated([served, columns[feature.name]])
+                both = FidColumn.concatenate([served, columns[feature.name]])
                 lacks = nulls(rows.column(feature.name, name))
                 # The model that served this may have had a longer history.
                 columns[feature.name] = both.take(

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilith.model.batch import IdTexts
-from trilith.model.columns.arrow import take
+from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.canonical import canonical_text
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import missing_fid, slot_prefix
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U64
     from trilith.model.columns.arrow import Column
-    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.columns.missing import MissingStrings
     from trilith.model.features import ValueFeature
 
 # Matches strings that may not be canonical. The rest, which are most, need no per-value conversion.
@@ -29,7 +29,7 @@ _PERHAPS_ANOTHER = "^(-?[0-9].*[.eE]|-0|True|TRUE|False|FALSE)"
 
 
 def id_texts(
-    features: Sequence[ValueFeature], columns: pa.RecordBatch, missing: MissingTexts
+    features: Sequence[ValueFeature], columns: pa.RecordBatch, missing: MissingStrings
 ) -> IdTexts:
     """Return the original strings of all non-missing IDs that the features extract from valid rows.
 
@@ -39,11 +39,11 @@ def id_texts(
     fids: list[U64] = []
     texts: list[npt.NDArray[np.object_]] = []
     for feature in features:
-        found, values = feature.identified(rows)
+        found, values = feature.fids_and_values(rows)
         unique, first = np.unique(found, return_index=True)
         present = unique != missing_fid(slot_prefix(feature.name, feature.slot))
         fids.append(unique[present])
-        texts.append(_written(take(values, first[present])))
+        texts.append(_canonical_bytes(take_rows(values, first[present])))
     if len(fids) == 1:
         return IdTexts(fids[0], texts[0])
     # Features that share a slot also share IDs.
@@ -51,7 +51,7 @@ def id_texts(
     return IdTexts(unique, np.concatenate(texts)[first])
 
 
-def _written(values: Column) -> npt.NDArray[np.object_]:
+def _canonical_bytes(values: Column) -> npt.NDArray[np.object_]:
     """Return the canonical strings of non-null values, as bytes."""
     texts: Any = values.cast(pa.string())
     plain: list[bytes] = texts.cast(pa.binary()).to_pylist()

@@ -27,7 +27,7 @@ class FidField:
     longest: int | None = None
 
     @property
-    def is_attended(self) -> bool:
+    def uses_attention(self) -> bool:
         return self.pooling == "attention"
 
 
@@ -65,12 +65,12 @@ class FeatureLayout:
         return {self.numbers[begin]: slice(begin, end) for begin, end in ends}
 
     @property
-    def has_derived(self) -> bool:
+    def has_derived_fields(self) -> bool:
         """Whether the model computes per-example embeddings from vectors or attention (model.models.derived)."""
-        return bool(self.vectors) or any(member.is_attended for member in self.fields)
+        return bool(self.vectors) or any(member.uses_attention for member in self.fields)
 
     @property
-    def things(self) -> int:
+    def feature_count(self) -> int:
         """The number of features per example, where all statistics together count as one, and pair counts as none."""
         return len(self.fields) + len(self.spans) - self.paired - self.counted + bool(self.counted)
 
@@ -78,7 +78,7 @@ class FeatureLayout:
     def dense_width(self) -> int:
         return len(self.numbers)
 
-    def parts(self, dim: int) -> Parts:
+    def input_widths(self, dim: int) -> Parts:
         """Return (feature name, width) for each embedding and dense input of the first layer, in order."""
         vectors = ((member.name, dim) for member in self.fields)
         return (*vectors, *((name, 1) for name in self.numbers))

@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.model.batch import Lookup
-from trilith.model.kernels.unique import unique_fids, unique_of_few
+from trilith.model.kernels.unique import unique_fids, unique_fids_small
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -33,28 +33,30 @@ class LookupBuilder:
         The unique IDs are ordered by first occurrence, feature by feature, so the order is deterministic.
         """
         return {
-            table: self._build(names, [batch.columns[name].fids for name in names])
+            table: self._build_lookup(names, [batch.columns[name].fids for name in names])
             for table, names in self._tables.items()
         }
 
     def unique(self, fids: U64) -> tuple[U64, I64]:
         """Return the unique feature IDs in order of first occurrence, and each input's index among them."""
-        u, inverse = self._number(fids, unique_of_few if len(fids) <= BRIEF else unique_fids)
+        u, inverse = self._deduplicate(
+            fids, unique_fids_small if len(fids) <= BRIEF else unique_fids
+        )
         return self._unique[:u].copy(), inverse
 
-    def _number(
+    def _deduplicate(
         self, fids: U64, number: Callable[[U64, I32, U64, U32, I64], int] = unique_fids
     ) -> tuple[int, I64]:
         """Deduplicate fids into scratch memory. Return the unique count and each input's index."""
         if len(fids) > len(self._unique):
             self._reserve(len(fids))
         inverse: I64 = np.empty(len(fids), np.int64)
-        hash_table = self._hash_table[: _power_of_two(2 * len(fids))]
+        hash_table = self._hash_table[: _next_power_of_two(2 * len(fids))]
         return number(fids, hash_table, self._unique, self._counts, inverse), inverse
 
-    def _build(self, names: tuple[str, ...], columns: list[U64]) -> Lookup:
+    def _build_lookup(self, names: tuple[str, ...], columns: list[U64]) -> Lookup:
         fids = columns[0] if len(columns) == 1 else np.concatenate(columns)
-        u, inverse = self._number(fids)
+        u, inverse = self._deduplicate(fids)
         by_name: dict[str, I64] = {}
         begin = 0
         for name, column in zip(names, columns, strict=True):
@@ -63,10 +65,10 @@ class LookupBuilder:
         return Lookup(self._unique[:u].copy(), self._counts[:u].copy(), by_name, inverse)
 
     def _reserve(self, occurrences: int) -> None:
-        self._hash_table: I32 = np.empty(_power_of_two(2 * occurrences), np.int32)
+        self._hash_table: I32 = np.empty(_next_power_of_two(2 * occurrences), np.int32)
         self._unique: U64 = np.empty(occurrences, np.uint64)
         self._counts: U32 = np.empty(occurrences, np.uint32)
 
 
-def _power_of_two(n: int) -> int:
+def _next_power_of_two(n: int) -> int:
     return 1 << max(n - 1, 1).bit_length()

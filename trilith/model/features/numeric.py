@@ -9,14 +9,14 @@ import numpy as np
 
 from trilith.base.section import Name, bounded, key, section
 from trilith.model.batch import FidColumn
-from trilith.model.columns.formatted_numbers import ambiguous_numbers
+from trilith.model.columns.formatted_numbers import ambiguous_number_mask
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import (
     DEFAULT_TABLE,
     DenseFeature,
     FidFeature,
     attribute_key,
-    number,
+    format_exact_number,
 )
 from trilith.model.fids import integer_fids, missing_fid, slot_prefix
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from trilith.base.arrays import F32, F64, I64, Bool
-    from trilith.model.columns.numbers import Numbers
+    from trilith.model.columns.numbers import NumericColumn
     from trilith.model.features.rows import InputRows
 
 Transform = Literal["none", "log1p", "signed_log1p", "sqrt"]
@@ -111,7 +111,7 @@ class Numeric(DenseFeature):
         if self.scale is not None and not (math.isfinite(self.scale) and self.scale > 0):
             raise FeatureError(self.name, f"scale {self.scale} is not a number above 0")
         if self.missing is not None:
-            default = self.input_of(np.array(self.missing))
+            default = self.to_model_input(np.array(self.missing))
             if not np.abs(default) <= LARGEST_INPUT:
                 raise FeatureError(
                     self.name,
@@ -120,7 +120,7 @@ class Numeric(DenseFeature):
                 )
 
     @classmethod
-    def of_job(cls, settings: Mapping[str, Any], *, is_unscaled: bool) -> Self:
+    def from_settings(cls, settings: Mapping[str, Any], *, is_unscaled: bool) -> Self:
         is_open = settings["mean"] is None and settings["scale"] is None
         return cls(**settings, normalised=is_open and not is_unscaled)
 
@@ -132,8 +132,8 @@ class Numeric(DenseFeature):
     def is_required(self) -> bool:
         return self.missing is None and self.attribute_of is None
 
-    def identity(self) -> dict[str, Any]:
-        settings = DenseFeature.identity(self)
+    def identity_settings(self) -> dict[str, Any]:
+        settings = DenseFeature.identity_settings(self)
         settings["mean"] = 0.0 if self.mean is None else self.mean
         settings["scale"] = 1.0 if self.scale is None else self.scale
         for flag in ("normalised", "standardised"):
@@ -141,7 +141,7 @@ class Numeric(DenseFeature):
                 del settings[flag]
         return settings
 
-    def meaning(self) -> dict[str, str]:
+    def trained_settings(self) -> dict[str, str]:
         # The default for missing values does not change what any weight means.
         if self.standardised:
             return {"column": self.column, "transform": self.transform, "scale": STANDARDIZED}
@@ -150,12 +150,12 @@ class Numeric(DenseFeature):
         return {
             "column": self.column,
             "transform": self.transform,
-            "mean": number(self.mean or 0.0),
-            "scale": number(1.0 if self.scale is None else self.scale),
+            "mean": format_exact_number(self.mean or 0.0),
+            "scale": format_exact_number(1.0 if self.scale is None else self.scale),
         }
 
     @property
-    def unknown(self) -> float:
+    def neutral_input(self) -> float:
         # NaN maps to the median.
         return math.nan if self.normalised else 0.0
 
@@ -166,35 +166,41 @@ class Numeric(DenseFeature):
         scaling, or missing without a default. With learned scaling, a missing value is NaN (the median), and
         any finite value is accepted. Values below the transform's domain rank below all others.
         """
-        numbers = rows.numbers(self.name, self.column)
-        found = self._bounded(rows, numbers) if self.normalised else self._scaled(rows, numbers)
+        numbers = rows.numeric_column(self.name, self.column)
+        found = (
+            self._clip_inputs(rows, numbers)
+            if self.normalised
+            else self._scale_inputs(rows, numbers)
+        )
         # model.features.attributes fills in the missing values.
         return (
             found
             if self.attribute_of is None
-            else np.where(numbers.missing, np.float32(np.nan), found)
+            else np.where(numbers.missing_mask, np.float32(np.nan), found)
         )
 
     @property
-    def without(self) -> float:
+    def default_input(self) -> float:
         return (
-            self.unknown if self.missing is None else float(self.input_of(np.array(self.missing)))
+            self.neutral_input
+            if self.missing is None
+            else float(self.to_model_input(np.array(self.missing)))
         )
 
-    def estimated(self, inputs: F32) -> F64:
+    def estimate_raw_values(self, inputs: F32) -> F64:
         """Estimate raw values from model inputs, choosing the shortest decimal that gives each input."""
         with np.errstate(all="ignore"):
             scaled = inputs.astype(np.float64) * (self.scale or 1.0) + (self.mean or 0.0)
-            found = near = self._untransformed(scaled)
+            found = near = self._invert_transform(scaled)
             first_place = np.floor(np.log10(np.abs(near)))
             for digits in range(_FLOAT32_DIGITS, -1, -1):
                 places = digits - 1 - first_place
                 up, down = 10.0 ** np.maximum(places, 0), 10.0 ** np.maximum(-places, 0)
                 short = np.round(near * up / down) * down / up
-                found = np.where(self.input_of(short) == inputs, short, found)
+                found = np.where(self.to_model_input(short) == inputs, short, found)
         return found
 
-    def _untransformed(self, values: F64) -> F64:
+    def _invert_transform(self, values: F64) -> F64:
         if self.transform == "none":
             return values
         if self.transform == "log1p":
@@ -204,39 +210,41 @@ class Numeric(DenseFeature):
         sizes = np.square(values) if self.transform == "sqrt" else np.expm1(np.abs(values))
         return np.copysign(sizes, values)
 
-    def _scaled(self, rows: InputRows, numbers: Numbers) -> F32:
-        out = self.input_of(numbers.values)
+    def _scale_inputs(self, rows: InputRows, numbers: NumericColumn) -> F32:
+        out = self.to_model_input(numbers.values)
         good = np.abs(out) <= LARGEST_INPUT  # False for NaN
         if good.all():
             return out
         if self.missing is not None:
-            absent = numbers.missing
-            out = np.where(absent, self.input_of(np.array(self.missing)), out)
+            absent = numbers.missing_mask
+            out = np.where(absent, self.to_model_input(np.array(self.missing)), out)
             good |= absent
-        _reject(self.name, self.column, rows, numbers, ~good, _FOR_ALL.get(self.transform, ""))
+        _reject_invalid(
+            self.name, self.column, rows, numbers, ~good, _FOR_ALL.get(self.transform, "")
+        )
         return np.where(good, out, np.float32(0))
 
-    def _bounded(self, rows: InputRows, numbers: Numbers) -> F32:
+    def _clip_inputs(self, rows: InputRows, numbers: NumericColumn) -> F32:
         """Return the inputs of a feature with learned scaling, clipping very large values."""
         values = numbers.values
         if self.missing is not None:
-            values = np.where(numbers.missing, self.missing, values)
-        out = self.input_of(np.clip(values, -_LARGEST_NUMBER, _LARGEST_NUMBER))
-        bad = np.isinf(values) | (np.isnan(out) & ~numbers.missing)
+            values = np.where(numbers.missing_mask, self.missing, values)
+        out = self.to_model_input(np.clip(values, -_LARGEST_NUMBER, _LARGEST_NUMBER))
+        bad = np.isinf(values) | (np.isnan(out) & ~numbers.missing_mask)
         if bad.any():
-            _reject(self.name, self.column, rows, numbers, bad)
+            _reject_invalid(self.name, self.column, rows, numbers, bad)
         return out
 
-    def input_of(self, values: F64) -> F32:
+    def to_model_input(self, values: F64) -> F32:
         with np.errstate(all="ignore"):
-            values = self._transformed(values)
+            values = self._apply_transform(values)
             if self.mean:
                 values = values - self.mean
             if self.scale is not None:
                 values = values / self.scale
             return values.astype(np.float32)
 
-    def _transformed(self, values: F64) -> F64:
+    def _apply_transform(self, values: F64) -> F64:
         """Apply the transform. For a normalized feature, it is extended to be monotonic over all numbers."""
         if self.transform == "signed_log1p":
             return np.copysign(np.log1p(np.abs(values)), values)
@@ -292,8 +300,8 @@ class Bucketised(FidFeature):
     def columns(self) -> tuple[str, ...]:
         return (self.column,)
 
-    def meaning(self) -> dict[str, str]:
-        edges = ", ".join(map(number, self.boundaries or ()))
+    def trained_settings(self) -> dict[str, str]:
+        edges = ", ".join(map(format_exact_number, self.boundaries or ()))
         return {"column": self.column, "buckets": self.buckets or f"[{edges}]"}
 
     def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
@@ -302,17 +310,17 @@ class Bucketised(FidFeature):
         Raises FeatureError if the column is missing.
         """
         del done
-        numbers = rows.numbers(self.name, self.column)
+        numbers = rows.numeric_column(self.name, self.column)
         prefix = slot_prefix(self.name, self.slot)
         finite = np.isfinite(numbers.values)
         if finite.all():
-            return FidColumn(integer_fids(prefix, self._bucket(numbers.values)))
-        _reject(self.name, self.column, rows, numbers, ~finite & ~numbers.missing)
-        fids = integer_fids(prefix, self._bucket(np.where(finite, numbers.values, 0.0)))
+            return FidColumn(integer_fids(prefix, self._bucket_indices(numbers.values)))
+        _reject_invalid(self.name, self.column, rows, numbers, ~finite & ~numbers.missing_mask)
+        fids = integer_fids(prefix, self._bucket_indices(np.where(finite, numbers.values, 0.0)))
         fids[~finite] = missing_fid(prefix)
         return FidColumn(fids)
 
-    def _bucket(self, values: F64) -> I64:
+    def _bucket_indices(self, values: F64) -> I64:
         """Return the bucket numbers (int64[n]) of finite values.
 
         With boundaries, bucket i holds boundaries[i - 1] <= x < boundaries[i]. log2 is floor(log2(1 + |x|))
@@ -328,17 +336,17 @@ class Bucketised(FidFeature):
         return np.where(values > 2.0, large, small).astype(np.int64)
 
 
-def _reject(
-    feature: str, column: str, rows: InputRows, numbers: Numbers, bad: Bool, instead: str = ""
+def _reject_invalid(
+    feature: str, column: str, rows: InputRows, numbers: NumericColumn, bad: Bool, instead: str = ""
 ) -> None:
     """Reject the rows in `bad`, each with a reason for its invalid number. `instead` suggests a transform."""
     if numbers.unreadable is not None:
         unreadable = bad & numbers.unreadable
         if unreadable.any():
-            two_readings = ambiguous_numbers(rows.column(feature, column), unreadable)
+            two_readings = ambiguous_number_mask(rows.column(feature, column), unreadable)
             rows.reject(two_readings, feature, column, _TWO_READINGS)
         rows.reject(unreadable, feature, column, "is not a number")
-    rows.reject(bad & numbers.missing, feature, column, "is missing and has no default")
+    rows.reject(bad & numbers.missing_mask, feature, column, "is missing and has no default")
     rows.reject(bad & np.isinf(numbers.values), feature, column, "is infinite")
     large = np.abs(numbers.values) > LARGEST_INPUT
     rows.reject(

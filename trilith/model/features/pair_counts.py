@@ -12,11 +12,11 @@ from xxhash import xxh3_64_intdigest
 from trilith.base.section import Name, bounded, key, section
 from trilith.model.features.counted import CountingEnricher
 from trilith.model.features.enricher import Enriched, Keys
-from trilith.model.features.kernels.pair_counts import read_and_count, write_keys
+from trilith.model.features.kernels.pair_counts import read_and_count, write_pair_keys
 from trilith.model.features.statistic import CounterKey, Statistic
 from trilith.model.features.statistics import PAIR_SLOT
 from trilith.ps.state.label_counts import PAIRS, LabelCounts
-from trilith.ps.state.tables import state_table
+from trilith.ps.state.tables import state_spec
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -95,7 +95,7 @@ Member = Ids | Buckets
 
 
 class KeyRules(NamedTuple):
-    """The constant arguments of write_keys(). The codes are those of the buckets, those of `ids`, and a zero."""
+    """The constant arguments of write_pair_keys(). The codes are those of the buckets, those of `ids`, and a zero."""
 
     ids: list[str]
     buckets: I64
@@ -155,9 +155,9 @@ class PairCounts(CountingEnricher):
 
     def table_spec(self, ttl_s: Mapping[int, int | None], shards: int) -> TableSpec:
         """Return one shard's state table. A row has the slot and the TTL of its key's first ID feature."""
-        own = {slot: ttl_s[slot] for slot in map(_slot_of, self.counted) if slot != PAIR_SLOT}
+        own = {slot: ttl_s[slot] for slot in map(_key_slot, self.counted) if slot != PAIR_SLOT}
         rule = LabelCounts(-(-self.max_rows // shards))
-        return state_table(self.table, self.width, rule, own | {PAIR_SLOT: None})
+        return state_spec(self.table, self.width, rule, own | {PAIR_SLOT: None})
 
     @cached_property
     def key_rules(self) -> KeyRules:
@@ -175,11 +175,11 @@ class PairCounts(CountingEnricher):
             np.array(rules, np.int64).reshape(-1, 3),
             edges,
             np.array([[*map(codes.index, (*members, None, None)[:2])] for members in keys]),
-            np.array([_slot_of(members) << 48 for members in keys], np.uint64),
+            np.array([_key_slot(members) << 48 for members in keys], np.uint64),
         )
 
     def key_arguments(self, numbers: F32) -> tuple[U64, tuple[Any, ...]]:
-        """Return a view into which to write the IDs of `key_rules.ids`, and the arguments of write_keys()."""
+        """Return a view into which to write the IDs of `key_rules.ids`, and the arguments of write_pair_keys()."""
         ids, buckets, edges, members, prefixes = self.key_rules
         codes = np.zeros((len(numbers), len(buckets) + len(ids) + 1), np.uint64)
         out = np.empty((len(numbers), len(members)), np.uint64)
@@ -189,7 +189,7 @@ class PairCounts(CountingEnricher):
         ids, arguments = self.key_arguments(np.ascontiguousarray(examples.dense))
         for at, name in enumerate(self.key_rules.ids):
             ids[:, at] = examples.columns[name].fids
-        write_keys(*arguments)
+        write_pair_keys(*arguments)
         fids, places = examples.lookups.unique(arguments[-1].reshape(-1))
         return Keys(fids, places.reshape(arguments[-1].shape).T)
 
@@ -200,13 +200,16 @@ class PairCounts(CountingEnricher):
             examples.ticks is not None,
         )
         if examples.is_scratch:
-            self.within(out).fill(np.nan)
+            self.inputs_view(out).fill(np.nan)
         slates = np.array([0, batch.size]) if examples.slates is None else examples.slates
-        amounts, added = self._amounts(examples) if is_training else rows[:0], np.zeros_like(rows)
+        amounts, added = (
+            self._increments(examples) if is_training else rows[:0],
+            np.zeros_like(rows),
+        )
         read_and_count(keys.places.T, slates, amounts, rows, added, out, self.first, self.prior)
         return Enriched(keys.fids, rows, added) if is_training else None
 
-    def _amounts(self, examples: Examples) -> F32:
+    def _increments(self, examples: Examples) -> F32:
         """Return each example as a row. An impression counts as a negative until its action arrives."""
         batch, views = examples.batch, True if examples.views is None else examples.views[:, None]
         labels = np.asarray(batch.labels).reshape(batch.size, -1)[:, [*self.labels.values()]]
@@ -221,9 +224,9 @@ class PairCounts(CountingEnricher):
         amounts[:, :1] = amounts.any(axis=1, keepdims=True) * np.where(views, 1, _NEARLY_ZERO)
         return amounts
 
-    def within(self, dense: F32) -> F32:
+    def inputs_view(self, dense: F32) -> F32:
         return dense[:, self.first : self.first + len(self.features)]
 
 
-def _slot_of(members: tuple[Member, ...]) -> int:
+def _key_slot(members: tuple[Member, ...]) -> int:
     return next((member.slot for member in members if isinstance(member, Ids)), PAIR_SLOT)

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import is_list, lists_of, take
+from trilith.model.columns.arrow import as_lists, is_list, take_rows
 from trilith.model.columns.missing import USUAL_MISSING
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.columns.packed import members_of
-from trilith.model.columns.values import identifiers, python_value
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.packed import packed_members
+from trilith.model.columns.values import python_value, to_identifiers
 from trilith.model.errors import FeatureError
 
 if TYPE_CHECKING:
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64, Bool
     from trilith.model.columns.arrow import Column
-    from trilith.model.columns.missing import MissingTexts
-    from trilith.model.columns.numbers import Numbers
+    from trilith.model.columns.missing import MissingStrings
+    from trilith.model.columns.numbers import NumericColumn
 
 NOT_TEXT = "is bytes that are not UTF-8, an object, or a date beyond the year 9999"
 _SEVERAL = "holds several values where one is needed; a multi_valued feature takes them"
@@ -43,7 +43,7 @@ class Rejection(NamedTuple):
     def reason(self) -> str:
         """The reason as a string. It omits the value, so that equal reasons can be counted."""
         subject = _SUBJECTS.get(self.feature, f"feature {self.feature!r}:")
-        column = "the packed column" if members_of(self.column) else repr(self.column)
+        column = "the packed column" if packed_members(self.column) else repr(self.column)
         return f"{subject} {column} {self.problem}"
 
     @property
@@ -64,7 +64,7 @@ class InputRows:
         self,
         columns: pa.RecordBatch,
         event_ts_us: I64,
-        missing: MissingTexts = USUAL_MISSING,
+        missing: MissingStrings = USUAL_MISSING,
         shared: pa.RecordBatch | None = None,
     ) -> None:
         self.size = columns.num_rows
@@ -76,11 +76,13 @@ class InputRows:
         self.notes: set[str] = set()
         self._columns = columns
         self._shared = shared
-        self._in_shared = frozenset[str]() if shared is None else frozenset(shared.schema.names)
+        self._shared_columns = (
+            frozenset[str]() if shared is None else frozenset(shared.schema.names)
+        )
         self._index = {name: i for i, name in enumerate(columns.schema.names)}
-        self._numbers: dict[str, Numbers] = {}
+        self._numbers: dict[str, NumericColumn] = {}
 
-    def aside(self) -> InputRows:
+    def isolated_view(self) -> InputRows:
         """Return a view of the same rows. Rejecting a row in the view does not reject it here."""
         other = InputRows(self._columns, self.event_ts_us, self.missing, self._shared)
         other._numbers, other.notes, other.encodings = self._numbers, self.notes, self.encodings
@@ -97,23 +99,23 @@ class InputRows:
     def column(self, feature: str, name: str) -> Column:
         """Return a raw column. Raises FeatureError if it does not exist."""
         at = self._index.get(name)
-        if at is None and self._shared is not None and name in self._in_shared:
-            return take(self._shared.column(name), np.zeros(self.size, np.int64))
+        if at is None and self._shared is not None and name in self._shared_columns:
+            return take_rows(self._shared.column(name), np.zeros(self.size, np.int64))
         if at is None:
             there = ", ".join(self._index) or "no columns"
             raise FeatureError(feature, f"column {name!r} is missing; the data has {there}")
         return self._columns.column(at)
 
-    def optional(self, feature: str, name: str) -> Column | None:
+    def optional_column(self, feature: str, name: str) -> Column | None:
         """Return a column with one value per row, or None if the column is absent or has the null type."""
-        return self.scalars(feature, name) if self.says(name) else None
+        return self.scalar_column(feature, name) if self.has_typed_column(name) else None
 
-    def says(self, name: str) -> bool:
+    def has_typed_column(self, name: str) -> bool:
         """Return whether the column exists and has a type other than null."""
-        is_there = name in self or name in self._in_shared
+        is_there = name in self or name in self._shared_columns
         return is_there and not pt.is_null(self.column(name, name).type)
 
-    def scalars(self, feature: str, name: str) -> Column:
+    def scalar_column(self, feature: str, name: str) -> Column:
         """Return a column with one value per row, unwrapping one-element lists and rejecting longer ones.
 
         Raises FeatureError if the column does not exist.
@@ -121,24 +123,26 @@ class InputRows:
         column = self.column(feature, name)
         if not is_list(column.type):
             return column
-        lists = lists_of(column)
+        lists = as_lists(column)
         lengths = np.diff(lists.offsets)
         if (lengths > 1).any():
-            self.reject(lengths > 1, feature, name, _several(name, lists.values))
-        return take(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1))
+            self.reject(lengths > 1, feature, name, _list_column_reason(name, lists.values))
+        return take_rows(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1))
 
-    def identifiers(self, feature: str, name: str) -> Column:
+    def id_column(self, feature: str, name: str) -> Column:
         """Return a column as integers or strings for ID hashing, and reject rows with invalid values."""
-        column, failed = identifiers(self.scalars(feature, name))
+        column, failed = to_identifiers(self.scalar_column(feature, name))
         if failed is not None:
             self.reject(failed, feature, name, NOT_TEXT)
         return column
 
-    def numbers(self, feature: str, name: str) -> Numbers:
+    def numeric_column(self, feature: str, name: str) -> NumericColumn:
         """Return a single-valued column as float64."""
         numbers = self._numbers.get(name)
         if numbers is None:
-            numbers = self._numbers[name] = numbers_of(self.scalars(feature, name), self.missing)
+            numbers = self._numbers[name] = parse_numbers(
+                self.scalar_column(feature, name), self.missing
+            )
         return numbers
 
     def reject(self, bad: Bool, feature: str, column: str, problem: str) -> None:
@@ -154,7 +158,7 @@ class InputRows:
             self.rejections.setdefault(row, rejection)
 
 
-def _several(name: str, values: Column) -> str:
+def _list_column_reason(name: str, values: Column) -> str:
     """Return the rejection reason for a list column, with advice if it looks like a map."""
     if pt.is_struct(values.type) or (
         pt.is_string(values.type) and str(python_value(values[0])).startswith("{")

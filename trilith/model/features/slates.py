@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.columns.values import identifiers
+from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids, is_anonymous
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import I64, U64, Bool
-    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.columns.missing import MissingStrings
 
 # A record that comes this many records after the previous one with its key begins a new slate.
 SLATE_REACH = 4_096
@@ -30,7 +30,7 @@ LEAST_MEAN_SIZE = 1.25
 _ALONE = np.uint64(1 << 63)
 
 
-def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingTexts) -> U64:
+def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingStrings) -> U64:
     """Return each row's slate key (uint64[n]), from the first of the named columns that has a value.
 
     A row without such a value gets a key that is unique within these rows.
@@ -38,7 +38,7 @@ def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingTe
     keys = np.arange(columns.num_rows, dtype=np.uint64) | _ALONE
     for slot, name in reversed(list(enumerate(names))):
         if name in columns.schema.names:
-            own = column_fids(np.uint64(0), identifiers(columns.column(name))[0], missing)
+            own = column_fids(np.uint64(0), to_identifiers(columns.column(name))[0], missing)
             keys = np.where(is_anonymous(own), keys, own | np.uint64(slot << 48))
     return keys
 

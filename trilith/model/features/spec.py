@@ -12,12 +12,12 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.batch import FidColumn
-from trilith.model.columns.computed import SUBJECT, with_computed
-from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
+from trilith.model.columns.computed import SUBJECT, add_computed_columns
+from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.errors import FeatureError
 from trilith.model.features.counted import CountingEnricher
 from trilith.model.features.enricher import Enricher, Enrichment
-from trilith.model.features.exact_numbers import Exact, exact_numbers
+from trilith.model.features.exact_numbers import Exact, read_exact_numbers
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.features.layout import FeatureLayout, FidField
 from trilith.model.features.numeric import Numeric
@@ -64,7 +64,7 @@ class FeatureSpec:
     """
 
     features: tuple[Feature, ...]
-    missing: MissingTexts = USUAL_MISSING
+    missing: MissingStrings = USUAL_MISSING
     computed: tuple[ComputedColumn, ...] = ()
     # These fill in the stateful features after extract(), in this order.
     enrichers: tuple[Enricher, ...] = ()
@@ -94,7 +94,7 @@ class FeatureSpec:
                 raise FeatureError(feature.name, "two features have this name; rename one of them")
             by_name[feature.name] = feature
         object.__setattr__(
-            self, "features", tuple(feature.among(by_name) for feature in self.features)
+            self, "features", tuple(feature.resolve(by_name) for feature in self.features)
         )
         for feature in self.features:
             if not isinstance(feature, FidFeature):
@@ -106,7 +106,7 @@ class FeatureSpec:
                     f"slot {feature.slot} is in table {table!r} for {first!r} and in "
                     f"{feature.table!r} here; a slot belongs to one table",
                 )
-        for name, rows in self.held_rows.items():
+        for name, rows in self.fixed_inference_rows.items():
             feature = by_name[name]
             if isinstance(feature, FidFeature):
                 feature.extract(rows, {})
@@ -118,20 +118,20 @@ class FeatureSpec:
     @cached_property
     def columns(self) -> tuple[str, ...]:
         """The distinct raw columns that the features read, in order of first use."""
-        return self._columns_of(self.features)
+        return self._raw_columns_for(self.features)
 
     @cached_property
     def request_columns(self) -> tuple[str, ...]:
         """The raw columns that inference needs."""
-        return self._columns_of(f for f in self.features if f.name not in self.held)
+        return self._raw_columns_for(f for f in self.features if f.name not in self.held)
 
-    def _columns_of(self, features: Iterable[Feature]) -> tuple[str, ...]:
+    def _raw_columns_for(self, features: Iterable[Feature]) -> tuple[str, ...]:
         of = {column.name: tuple(column.of) for column in self.computed}
         read = (name for f in features for name in f.columns)
         return tuple(dict.fromkeys(raw for name in read for raw in of.get(name, (name,))))
 
     @cached_property
-    def held_rows(self) -> Mapping[str, InputRows]:
+    def fixed_inference_rows(self) -> Mapping[str, InputRows]:
         """A one-row input for each feature that has a fixed value at inference (`in_requests`)."""
         of = {
             feature.name: feature.columns[0]
@@ -160,23 +160,23 @@ class FeatureSpec:
         )
 
     @cached_property
-    def pairs(self) -> PairCounts | None:
+    def pair_counts(self) -> PairCounts | None:
         """The component that computes pair counts, or None if the job has none."""
         return next(
             (enricher for enricher in self.enrichers if isinstance(enricher, PairCounts)), None
         )
 
     @cached_property
-    def _counting(self) -> list[CountingEnricher]:
+    def _counting_enrichers(self) -> list[CountingEnricher]:
         return [enricher for enricher in self.enrichers if isinstance(enricher, CountingEnricher)]
 
     @cached_property
-    def counted_names(self) -> tuple[str, ...]:
+    def counted_feature_names(self) -> tuple[str, ...]:
         """The names of the pair counts and statistics, which records may also give as columns."""
-        return tuple(name for enricher in self._counting for name in enricher.names)
+        return tuple(name for enricher in self._counting_enrichers for name in enricher.names)
 
     @property
-    def is_live(self) -> bool:
+    def is_stateful(self) -> bool:
         """Whether the job has stateful features, such as user histories or statistics."""
         return bool(self.enrichers)
 
@@ -191,13 +191,13 @@ class FeatureSpec:
             for own in enricher.features
         )
         is_safe = all(self.selection is not None and feature.attribute_of for feature in logged)
-        return not self.counted_numbers and (self.is_tallied or is_safe)
+        return not self.averaged_columns and (self.is_tallied or is_safe)
 
     @property
-    def logged(self) -> tuple[str, ...]:
+    def logged_column_names(self) -> tuple[str, ...]:
         """The names of the optional columns that hold the stateful feature values logged at serving time."""
-        packed = (enricher.column for enricher in self._counting)
-        return (*packed, *self.counted_names, *self.served_columns)
+        packed = (enricher.column for enricher in self._counting_enrichers)
+        return (*packed, *self.counted_feature_names, *self.served_columns)
 
     @property
     def served_columns(self) -> tuple[str, ...]:
@@ -209,7 +209,7 @@ class FeatureSpec:
         return slate_keys(columns, self.slate_columns, self.missing)
 
     @cached_property
-    def filtered_numbers(self) -> tuple[Numeric, ...]:
+    def filterable_numerics(self) -> tuple[Numeric, ...]:
         """The numeric attributes of the recommended items, which requests can filter by."""
         numeric = (
             feature
@@ -221,39 +221,41 @@ class FeatureSpec:
     def exact_numbers(self, rows: InputRows) -> Exact | None:
         """Return the unrounded values of the numeric attributes that requests can filter by, or None."""
         found = [
-            exact_numbers(rows.aside().scalars(feature.name, feature.column), self.missing)
-            for feature in self.filtered_numbers
+            read_exact_numbers(
+                rows.isolated_view().scalar_column(feature.name, feature.column), self.missing
+            )
+            for feature in self.filterable_numerics
         ]
         return np.stack(found, axis=1) if found else None
 
     @property
-    def counted_numbers(self) -> tuple[str, ...]:
+    def averaged_columns(self) -> tuple[str, ...]:
         """The numeric columns that are read only in training, to compute per-ID average features."""
         return () if self.statistics is None else self.statistics.numbers
 
     @cached_property
     def layout(self) -> FeatureLayout:
         """The layout of the model's inputs: its ID features, their tables, and its numeric inputs."""
-        several = {f.name for f in self.with_fids if f.has_many}
+        several = {f.name for f in self.fid_features if f.has_many}
         fields = tuple(
             FidField(
                 f.name,
                 f.slot,
                 f.table,
-                pooling=None if several.isdisjoint((f.name, *f.members)) else f.pooling,
+                pooling=None if several.isdisjoint((f.name, *f.member_names)) else f.pooling,
                 target=f.target,
-                longest=f.longest,
+                longest=f.max_ids,
             )
-            for f in self.with_fids
+            for f in self.fid_features
         )
         return FeatureLayout(
             fields,
-            tuple(name for f in self.dense for name in f.inputs),
+            tuple(name for f in self.dense for name in f.input_names),
             tuple(f.name for f in self.dense if f.normalised),
             0 if self.statistics is None else len(self.statistics.inputs),
             tuple(f.name for f in self.dense if f.is_vector),
             standardised=tuple(f.name for f in self.dense if getattr(f, "standardised", False)),
-            paired=0 if self.pairs is None else len(self.pairs.features),
+            paired=0 if self.pair_counts is None else len(self.pair_counts.features),
         )
 
     @property
@@ -263,22 +265,23 @@ class FeatureSpec:
     @cached_property
     def slots(self) -> dict[int, str]:
         """The name of the embedding table for each feature slot."""
-        return {f.slot: f.table for f in self.with_fids}
+        return {f.slot: f.table for f in self.fid_features}
 
     @property
     def dense_width(self) -> int:
         return self.layout.dense_width
 
     @property
-    def unknown_inputs(self) -> F32:
+    def neutral_inputs(self) -> F32:
         """The dense inputs (float32[dense_width]) of an example whose numeric values are all unknown."""
         return np.array(
-            [feature.unknown for feature in self.dense for _ in range(feature.size)], np.float32
+            [feature.neutral_input for feature in self.dense for _ in range(feature.size)],
+            np.float32,
         )
 
     def fingerprint(self) -> str:
         """Return a 16-digit hex hash of all settings that determine the model inputs for a raw row."""
-        described: list[Any] = [[type(f).__name__, f.identity()] for f in self.features]
+        described: list[Any] = [[type(f).__name__, f.identity_settings()] for f in self.features]
         if self.missing != USUAL_MISSING:
             described.append([self.missing.texts, self.missing.in_numbers])
         described += [
@@ -294,7 +297,7 @@ class FeatureSpec:
         """Add the computed columns (model.columns.computed) that extract() expects. Raises FeatureError."""
         if not self.computed:
             return columns, shared
-        return with_computed(self.computed, columns, shared, self.missing)
+        return add_computed_columns(self.computed, columns, shared, self.missing)
 
     def extract(
         self,
@@ -318,18 +321,20 @@ class FeatureSpec:
         for computed in self.computed:
             for rows, given in ((per_row, columns), (once, shared)):
                 if rows is not None and given is not None:
-                    for kind, failed in computed.failed(given).items():
-                        rows.reject(failed, SUBJECT, computed.failures, f"raised {kind}")
-        held = self.held_rows if requested else {}
+                    for kind, failed in computed.failure_masks(given).items():
+                        rows.reject(failed, SUBJECT, computed.error_column, f"raised {kind}")
+        held = self.fixed_inference_rows if requested else {}
         done: dict[str, FidColumn] = {}
         for feature in self.in_dependency_order:
             shared_rows = held.get(feature.name, once)
-            if shared_rows is not None and _all_in(shared_rows, feature):
+            if shared_rows is not None and _reads_only_columns(shared_rows, feature):
                 found = feature.extract(shared_rows, done)
                 budget.spend(feature.name, len(found.fids) * size)
-                done[feature.name] = _repeated(found, size)
-            elif feature.members:
-                budget.spend(feature.name, max(len(done[name].fids) for name in feature.members))
+                done[feature.name] = _repeat_column(found, size)
+            elif feature.member_names:
+                budget.spend(
+                    feature.name, max(len(done[name].fids) for name in feature.member_names)
+                )
                 done[feature.name] = feature.extract(per_row, done)
             else:
                 found = feature.extract(per_row, done)
@@ -337,30 +342,30 @@ class FeatureSpec:
                 done[feature.name] = found
         dense = np.empty((size, self.dense_width), np.float32)
         numbers = self.dense
-        if self._counting:
+        if self._counting_enrichers:
             names = {*columns.schema.names, *(() if shared is None else shared.schema.names)}
             # Statistics are many, and records rarely give them one by one.
-            if names.isdisjoint(self.counted_names):
-                numbers = numbers[: len(numbers) - len(self.counted_names)]
-                dense[:, self.dense_width - len(self.counted_names) :] = np.nan
+            if names.isdisjoint(self.counted_feature_names):
+                numbers = numbers[: len(numbers) - len(self.counted_feature_names)]
+                dense[:, self.dense_width - len(self.counted_feature_names) :] = np.nan
         for number, span in zip(numbers, self.layout.spans.values(), strict=False):
             shared_rows = held.get(number.name, once)
-            is_shared = shared_rows is not None and _all_in(shared_rows, number)
+            is_shared = shared_rows is not None and _reads_only_columns(shared_rows, number)
             rows = shared_rows if shared_rows is not None and is_shared else per_row
             if max_ids is not None:
                 number.check_request(rows)
             dense[:, span if number.is_vector else span.start] = number.extract(rows)
-        for enricher in self._counting:
-            enricher.read_logged(per_row, enricher.within(dense))
+        for enricher in self._counting_enrichers:
+            enricher.read_logged(per_row, enricher.inputs_view(dense))
         rejections = per_row.rejections
         if once is not None and once.rejections:
             rejections = dict.fromkeys(range(size), once.rejections[0])
-        if self.in_dependency_order is not self.with_fids:
-            done = {f.name: done[f.name] for f in self.with_fids}
+        if self.in_dependency_order is not self.fid_features:
+            done = {f.name: done[f.name] for f in self.fid_features}
         return Extracted(size, done, dense, rejections)
 
     @cached_property
-    def with_fids(self) -> tuple[FidFeature, ...]:
+    def fid_features(self) -> tuple[FidFeature, ...]:
         """The categorical features, which have IDs."""
         return tuple(f for f in self.features if isinstance(f, FidFeature))
 
@@ -369,15 +374,15 @@ class FeatureSpec:
         return tuple(f for f in self.features if isinstance(f, DenseFeature))
 
     @property
-    def given(self) -> tuple[Feature, ...]:
+    def input_features(self) -> tuple[Feature, ...]:
         """The features that come from records and requests, as opposed to the counted ones."""
-        return self.features[: len(self.features) - len(self.counted_names)]
+        return self.features[: len(self.features) - len(self.counted_feature_names)]
 
     @cached_property
     def in_dependency_order(self) -> tuple[FidFeature, ...]:
         """The categorical features, ordered so that crosses and histories follow the features they use."""
-        ordered = tuple(sorted(self.with_fids, key=lambda f: bool(f.members)))
-        return self.with_fids if ordered == self.with_fids else ordered
+        ordered = tuple(sorted(self.fid_features, key=lambda f: bool(f.member_names)))
+        return self.fid_features if ordered == self.fid_features else ordered
 
 
 class _IdBudget:
@@ -409,20 +414,20 @@ def describe_features(spec: FeatureSpec) -> Features:
         FeatureDescription(
             name=feature.name,
             kind=feature.kind,
-            settings=tuple(feature.meaning().items()),
+            settings=tuple(feature.trained_settings().items()),
             table=feature.table if isinstance(feature, FidFeature) else None,
             slot=feature.slot if isinstance(feature, FidFeature) else None,
-            members=feature.members,
+            members=feature.member_names,
         )
         for feature in spec.features
     )
 
 
-def _all_in(once: InputRows, feature: Feature) -> bool:
+def _reads_only_columns(once: InputRows, feature: Feature) -> bool:
     return bool(feature.columns) and all(name in once for name in feature.columns)
 
 
-def _repeated(column: FidColumn, size: int) -> FidColumn:
+def _repeat_column(column: FidColumn, size: int) -> FidColumn:
     if column.offsets is None:
         return FidColumn(np.repeat(column.fids, size))
     offsets = np.arange(size + 1, dtype=np.int64) * len(column.fids)

@@ -10,7 +10,7 @@ import numpy as np
 
 from trilith.base.section import section
 from trilith.base.units import format_duration
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.feature import DenseFeature
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class CounterKey:
 
 
 @cache
-def _name(of: CounterKey, outcome: str, measure: str, window_s: int, context: str) -> str:
+def _statistic_name(of: CounterKey, outcome: str, measure: str, window_s: int, context: str) -> str:
     """Return a statistic's name. It is cached because every batch needs all names."""
     window = format_duration(window_s) if window_s else ""
     return " ".join(part for part in (of.name, outcome, measure, window, context) if part)
@@ -77,27 +77,27 @@ class Statistic(DenseFeature):
     @property
     def name(self) -> str:
         """The statistic's name, such as "item click rate 1h rank"."""
-        return _name(self.of, self.outcome, self.measure, self.window_s, self.context)
+        return _statistic_name(self.of, self.outcome, self.measure, self.window_s, self.context)
 
     @property
     def normalised(self) -> bool:
         return True
 
     @property
-    def unknown(self) -> float:
+    def neutral_input(self) -> float:
         return float("nan")
 
-    def meaning(self) -> dict[str, str]:
+    def trained_settings(self) -> dict[str, str]:
         after = ("after",) if self.of.after else ()
         return {"scale": "learned", "ids": ", ".join((*self.of.of, *after))}
 
     def extract(self, rows: InputRows) -> F32:
         """Return the statistic's logged values from the rows, with NaN where it must still be computed."""
-        column = rows.optional(self.name, self.name)
+        column = rows.optional_column(self.name, self.name)
         if column is None:
             return np.full(rows.size, np.nan, np.float32)
         # The job's own missing-value markers do not apply to logged statistics.
-        numbers = numbers_of(column)
+        numbers = parse_numbers(column)
         with np.errstate(over="ignore"):
             found = numbers.values.astype(np.float32)
         bad = np.isinf(found)

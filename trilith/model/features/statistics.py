@@ -21,10 +21,10 @@ from trilith.model.kernels import counters as counter_kernels
 from trilith.model.kernels import slates as slate_kernels
 from trilith.model.kernels.fids import cross_fids
 from trilith.ps.kernels.counters import MOST_TICK, TICK_S
-from trilith.ps.merge_rules import words_of
-from trilith.ps.state.counters import LARGEST_NUMBER, LAST, WindowedCounters, parts_of
-from trilith.ps.state.event_order import orders_of
-from trilith.ps.state.tables import state_table
+from trilith.ps.merge_rules import as_uint32
+from trilith.ps.state.counters import LARGEST_NUMBER, LAST, WindowedCounters, encode_parts
+from trilith.ps.state.event_order import sort_keys
+from trilith.ps.state.tables import state_spec
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -152,18 +152,18 @@ class Statistics(CountingEnricher):
         own = {slots[counter.of[0]] for counter in self.counted if len(counter.of) == 1}
         ttl_s = _WINDOWS_KEPT * max(self.windows_s)
         ttls = dict.fromkeys({*own, ALL_SLOT, PAIR_SLOT, AFTER_SLOT}, ttl_s)
-        return state_table(self.table, self.width, self.rule, ttls)
+        return state_spec(self.table, self.width, self.rule, ttls)
 
     @cached_property
     def depend_on_slate(self) -> bool:
         """Whether any statistic, such as a rank, compares an item with the other items in its slate."""
         return any(statistic.context for statistic in self.inputs)
 
-    def numbers_of(self, rows: InputRows) -> F64:
+    def read_averaged_columns(self, rows: InputRows) -> F64:
         """Read the averaged columns as float64[n, columns], NaN if missing. Rejects invalid rows."""
         found = np.empty((rows.size, len(self.numbers)))
         for at, name in enumerate(self.numbers):
-            numbers = rows.numbers(SUBJECT, name)
+            numbers = rows.numeric_column(SUBJECT, name)
             found[:, at] = numbers.values
             if numbers.unreadable is not None:
                 rows.reject(numbers.unreadable, SUBJECT, name, "is not a number")
@@ -172,9 +172,9 @@ class Statistics(CountingEnricher):
         return found
 
     def keys(self, examples: Examples) -> Keys:
-        fids = np.empty((1 + len(self._plain), examples.batch.size), np.uint64)
+        fids = np.empty((1 + len(self._plain_keys), examples.batch.size), np.uint64)
         fids[0] = EVERY_ID
-        for at, counter in enumerate(self._plain, 1):
+        for at, counter in enumerate(self._plain_keys, 1):
             out = fids[at]
             # In serving, a column may have a single ID for all candidates.
             out[:] = examples.columns[counter.of[0]].fids
@@ -187,15 +187,15 @@ class Statistics(CountingEnricher):
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched | None:
         seen = None
-        if self._after is not None:
-            seen = self._seen(examples)
-            keys, more = self._with_pairs(examples, self._after, seen, keys, rows)
+        if self._after_action_key is not None:
+            seen = self._counter_inputs(examples)
+            keys, more = self._add_pair_keys(examples, self._after_action_key, seen, keys, rows)
             rows = np.concatenate([rows, pull({self.table: more})[self.table]])
         updates = _NOTHING_COUNTED if examples.ticks is None else np.zeros_like(rows)
-        inputs = self._measure(examples, seen, keys.places, words_of(rows), updates)
+        inputs = self._compute_statistics(examples, seen, keys.places, as_uint32(rows), updates)
         if examples.needs_inputs and inputs is not examples.dense:
             # Values that a record or request provides take precedence.
-            own = self.within(examples.writable_dense())
+            own = self.inputs_view(examples.writable_dense())
             unknown = np.isnan(own)
             np.copyto(own, inputs, where=examples.is_scratch or bool(unknown.all()) or unknown)
         if examples.ticks is None:
@@ -203,104 +203,111 @@ class Statistics(CountingEnricher):
         newest = int(updates.view(np.uint32)[:, LAST].max())
         return Enriched(keys.fids, rows, updates, (newest - 1) * _TICK_US)
 
-    def _measure(
+    def _compute_statistics(
         self, examples: Examples, seen: _Seen | None, places: I64, words: U32, updates: F32
     ) -> F32:
         """Return an array whose last columns are the statistics. In training, also update the counts."""
-        n, measures = examples.batch.size, self._measures if examples.needs_inputs else _NO_MEASURES
+        n, measures = (
+            examples.batch.size,
+            self._measure_table if examples.needs_inputs else _NO_MEASURES,
+        )
         # Rows of an odd number of cache lines, or an example's values would all compete for one cache set.
         measured = np.empty((len(measures), 16 * ((n + 15) // 16 | 1)), np.float32)
         ordered = np.empty(n, np.float32)
         outcomes = np.zeros(1 + len(self.labels) + len(self.numbers))
-        settings = self.rule.layout, self.rule.panes, measures, outcomes, measured
+        settings = self.rule.layout, self.rule.window_ticks, measures, outcomes, measured
         is_small = examples.slates is None and examples.dense.size <= BRIEF
         in_place = examples.slates is None and examples.is_scratch
         out = examples.dense if in_place else np.empty((n, len(self.inputs)), np.float32)
         if is_small:
-            tick = _tick(examples.now_us)
-            counter_kernels.inputs_of_few(
-                places, tick, words, *settings, self._contexts, ordered, out
+            tick = _time_to_tick(examples.now_us)
+            counter_kernels.compute_request_statistics(
+                places, tick, words, *settings, self._context_table, ordered, out
             )
             return out
-        seen = seen or self._seen(examples)
-        counter_kernels.measure(places, *seen, words, words_of(updates), *settings)
+        seen = seen or self._counter_inputs(examples)
+        counter_kernels.measure_and_count(places, *seen, words, as_uint32(updates), *settings)
         if len(measures):
             slates = seen.slates if self.depend_on_slate else np.array([0, n])
-            slate_kernels.within_slates(measured, slates, self._contexts, ordered, out)
+            slate_kernels.slates_to_inputs(measured, slates, self._context_table, ordered, out)
         return out
 
     @cached_property
-    def _plain(self) -> list[CounterKey]:
+    def _plain_keys(self) -> list[CounterKey]:
         return [counter for counter in self.counted if not counter.after]
 
     @cached_property
-    def _after(self) -> CounterKey | None:
+    def _after_action_key(self) -> CounterKey | None:
         return next((counter for counter in self.counted if counter.after), None)
 
-    def _seen(self, examples: Examples) -> _Seen:
-        batch, n, after = examples.batch, examples.batch.size, self._after
+    def _counter_inputs(self, examples: Examples) -> _Seen:
+        batch, n, after = examples.batch, examples.batch.size, self._after_action_key
         slates = np.array([0, n]) if examples.slates is None else examples.slates
         happened = np.zeros((1 + len(self.labels), n), np.uint8)
         orders, items = np.zeros((2, n), np.int64)
         if after is not None:
             items[:] = (examples.columns[after.of[1]].fids & _IDENTITY).view(np.int64)
         if examples.ticks is None:
-            ticks = np.full(n, _tick(examples.now_us))
+            ticks = np.full(n, _time_to_tick(examples.now_us))
             return _Seen(slates, ticks, orders, happened, parts=_NO_PARTS, items=items)
         happened[0] = 1 if examples.views is None else examples.views
         if batch.labels is not None:
             happened[1:] = (batch.labels.reshape(n, -1) > 0).T
         if after is not None:
-            orders = orders_of(batch.event_ts_us, batch.ranks)
-        parts = _NO_PARTS if examples.numbers is None else parts_of(examples.numbers).reshape(-1)
+            orders = sort_keys(batch.event_ts_us, batch.ranks)
+        parts = (
+            _NO_PARTS if examples.numbers is None else encode_parts(examples.numbers).reshape(-1)
+        )
         return _Seen(slates, examples.ticks, orders, happened, parts, items)
 
-    def _with_pairs(
+    def _add_pair_keys(
         self, examples: Examples, after: CounterKey, seen: _Seen, keys: Keys, rows: F32
     ) -> tuple[Keys, U64]:
         """Add keys for (user's last acted-on item, shown item) pairs. Return all keys and the new keys."""
         (user, item), n = after.of, examples.batch.size
         last, (shown, pairs) = np.empty(n, np.int64), np.empty((2, n), np.uint64)
         shown[:] = examples.columns[item].fids
-        users = keys.places[1 + self._plain.index(CounterKey((user,)))]
+        users = keys.places[1 + self._plain_keys.index(CounterKey((user,)))]
         events = seen.slates, seen.ticks, seen.orders, seen.happened[1], seen.items
-        counters = words_of(rows), self.rule.layout, self.rule.panes[-1]
+        counters = as_uint32(rows), self.rule.layout, self.rule.window_ticks[-1]
         marks, times, orders, lasts = np.empty((4, len(rows)), np.int64)
-        counter_kernels.acted_on_last(users, *events, *counters, marks, times, orders, lasts, last)
+        counter_kernels.last_acted_items(
+            users, *events, *counters, marks, times, orders, lasts, last
+        )
         cross_fids(last.view(np.uint64), shown, np.uint64(AFTER_SLOT << 48), pairs)
         more, own = examples.lookups.unique(pairs)
         own += len(rows)
         own[last == 0] = -1
         return Keys(np.append(keys.fids, more), np.concatenate([keys.places, own[None]])), more
 
-    def within(self, dense: F32) -> F32:
+    def inputs_view(self, dense: F32) -> F32:
         """Return a view (float32[n, k]) of the statistics, the last columns of `dense`."""
         return dense[:, dense.shape[1] - len(self.inputs) :]
 
     @cached_property
-    def _measured(self) -> list[tuple[int, int, int, int]]:
+    def _distinct_measures(self) -> list[tuple[int, int, int, int]]:
         """The distinct values to read from the counters, each as (key index, kind, outcome, window)."""
         # The kernel is fastest if the counts and rates of one window are adjacent.
-        measures = set(map(self._measure_of, self.inputs))
+        measures = set(map(self._measure_spec, self.inputs))
         return sorted(
             measures, key=lambda measure: (measure[0], measure[3], measure[1], measure[2])
         )
 
     @cached_property
-    def _measures(self) -> I64:
-        return np.array(self._measured, np.int64).reshape(-1, 4)
+    def _measure_table(self) -> I64:
+        return np.array(self._distinct_measures, np.int64).reshape(-1, 4)
 
     @cached_property
-    def _contexts(self) -> I64:
-        number = {measure: at for at, measure in enumerate(self._measured)}
+    def _context_table(self) -> I64:
+        number = {measure: at for at, measure in enumerate(self._distinct_measures)}
         pairs = [
-            (number[self._measure_of(statistic)], _CONTEXTS[statistic.context])
+            (number[self._measure_spec(statistic)], _CONTEXTS[statistic.context])
             for statistic in self.inputs
         ]
         return np.array(pairs, np.int64).reshape(-1, 2)
 
-    def _measure_of(self, statistic: Statistic) -> tuple[int, int, int, int]:
-        ordered = [*self._plain, *(c for c in self.counted if c.after)]
+    def _measure_spec(self, statistic: Statistic) -> tuple[int, int, int, int]:
+        ordered = [*self._plain_keys, *(c for c in self.counted if c.after)]
         outcomes = (VIEW, *self.labels)
         if statistic.measure == "mean":
             outcome = len(outcomes) + self.numbers.index(statistic.outcome)
@@ -314,5 +321,5 @@ class Statistics(CountingEnricher):
         )
 
 
-def _tick(now_us: int) -> int:
+def _time_to_tick(now_us: int) -> int:
     return min(max(now_us // _TICK_US + 1, 1), MOST_TICK)

@@ -12,10 +12,18 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.base.section import Name, Text, key, section
-from trilith.model.columns.arrow import Lists, dictionary, is_list, lists_of, plain, take, trimmed
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.columns.values import texts
-from trilith.model.encoder.files import DEFAULT_ENCODER, EncoderSpec, encoder_files
+from trilith.model.columns.arrow import (
+    ListColumn,
+    as_lists,
+    dictionary_encode,
+    is_list,
+    simplify,
+    take_rows,
+    trimmed,
+)
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.values import as_strings
+from trilith.model.encoder.files import DEFAULT_ENCODER, EncoderSpec, locate_encoder_files
 from trilith.model.encoder.recipe import FALLBACK_TOKENS
 from trilith.model.errors import FeatureError, ModelError
 from trilith.model.features.attributes import AttributeEnricher
@@ -70,11 +78,11 @@ class _VectorFeature(DenseFeature):
         return (self.column,)
 
     def extract(self, rows: InputRows) -> F32:
-        found = self.given(rows)
+        found = self.read_vectors(rows)
         # The StoredVectors enricher fills in missing attributes.
         return np.nan_to_num(found, copy=False) if self.attribute_of is None else found
 
-    def given(self, rows: InputRows) -> F32:
+    def read_vectors(self, rows: InputRows) -> F32:
         """Return the vectors as a new float32[n, size] array, with NaN for rows that have none."""
         raise NotImplementedError
 
@@ -96,14 +104,16 @@ class Vector(_VectorFeature):
     )
     attribute_of: Name | None = attribute_key()
 
-    def given(self, rows: InputRows) -> F32:
+    def read_vectors(self, rows: InputRows) -> F32:
         """Read lists, Spark vectors and strings such as "[0.1, 0.2]". Reject wrong sizes and invalid values."""
-        lists = _split(rows.column(self.name, self.column), self.size, rows.missing.texts)
+        lists = _parse_vectors(rows.column(self.name, self.column), self.size, rows.missing.texts)
         lengths = np.diff(lists.offsets)
         whole = lengths == self.size
         problem = f"is no list of {self.size} numbers"
         rows.reject(~whole & (lengths > 0), self.name, self.column, problem)
-        values = numbers_of(lists.values).values[np.repeat(whole, lengths)].reshape(-1, self.size)
+        values = (
+            parse_numbers(lists.values).values[np.repeat(whole, lengths)].reshape(-1, self.size)
+        )
         usable = whole.copy()
         usable[whole] = (np.abs(values) <= LARGEST_INPUT).all(axis=1)
         problem = f"has a value that is no number, or beyond {LARGEST_INPUT:g}"
@@ -117,22 +127,23 @@ class Vector(_VectorFeature):
         return found
 
 
-def _split(column: Column, size: int, missing: tuple[str, ...]) -> Lists:
+def _parse_vectors(column: Column, size: int, missing: tuple[str, ...]) -> ListColumn:
     """Convert a column in any supported vector format to a list of values per row."""
-    given: Any = plain(column)
+    given: Any = simplify(column)
     if pt.is_struct(given.type) and {field.name for field in given.type} == _SPARK_VECTOR:
         given = pa.array(
-            [_of_spark(value, size) for value in given.to_pylist()], pa.list_(pa.float64())
+            [_spark_vector_to_list(value, size) for value in given.to_pylist()],
+            pa.list_(pa.float64()),
         )
     if is_list(given.type) and is_list(given.type.value_type):
         # An encoder returns a batch of one vector. A larger batch becomes [null], which is rejected.
-        batches = lists_of(given)
+        batches = as_lists(given)
         counts, first = np.diff(batches.offsets), batches.offsets[:-1]
-        vectors = lists_of(take(batches.values, np.where(counts == 1, first, -1)))
+        vectors = as_lists(take_rows(batches.values, np.where(counts == 1, first, -1)))
         lengths = np.where(counts > 1, 1, np.diff(vectors.offsets))
         places = np.full(lengths.sum(), -1)
         places[np.repeat(counts == 1, lengths)] = np.arange(len(vectors.values))
-        return Lists(np.append(0, lengths.cumsum()), take(vectors.values, places))
+        return ListColumn(np.append(0, lengths.cumsum()), take_rows(vectors.values, places))
     if is_list(given.type) and pt.is_string(given.type.value_type):
         given = pc.binary_join(given, " ") if not given.values.null_count else given
     if pt.is_string(given.type):
@@ -143,10 +154,10 @@ def _split(column: Column, size: int, missing: tuple[str, ...]) -> Lists:
         absent = pc.is_in(bare, value_set=pa.array(missing, pa.string()))
         there: Any = pc.if_else(absent, pa.scalar(None, pa.string()), bare)
         given = pc.split_pattern_regex(there, r"\s*[,;|]\s*|\s+")
-    return lists_of(given)
+    return as_lists(given)
 
 
-def _of_spark(vector: Mapping[str, Any] | None, size: int) -> Any:
+def _spark_vector_to_list(vector: Mapping[str, Any] | None, size: int) -> Any:
     """Return a Spark ML vector as a dense list, or [NaN] if a sparse vector has an invalid size or indices."""
     if vector is None or vector["indices"] is None:
         return vector and vector["values"]
@@ -202,30 +213,36 @@ class EncodedText(_VectorFeature):
         False,
         default=True,
     )
-    # Set by pinned(); see EncoderSpec.
+    # Set by with_pinned_encoder(); see EncoderSpec.
     commit: str | None = None
     checksum: str | None = None
     is_legacy: bool = False
 
     @property
-    def loads(self) -> tuple[str, ...]:
+    def dependencies(self) -> tuple[str, ...]:
         return (self.encoder if self.revision is None else f"{self.encoder}@{self.revision}",)
 
-    def beside(self, folder: Path) -> Self:
+    def with_folder(self, folder: Path) -> Self:
         return replace(self, folder=str(folder))
 
-    def identity(self) -> dict[str, Any]:
+    def identity_settings(self) -> dict[str, Any]:
         """Return the settings for the fingerprint, with the encoder's configuration as a checksum."""
         kept = ["name", "column", "encoder", "size", "attribute_of"]
         kept += [] if self.is_legacy else ["checksum"]
-        return {name: value for name, value in DenseFeature.identity(self).items() if name in kept}
+        return {
+            name: value
+            for name, value in DenseFeature.identity_settings(self).items()
+            if name in kept
+        }
 
-    def meaning(self) -> dict[str, str]:
+    def trained_settings(self) -> dict[str, str]:
         pin = {"commit": self.commit, "checksum": self.checksum}
         pin["pooling"] = "mean" if self.is_legacy else "declared"
-        return DenseFeature.meaning(self) | {name: value for name, value in pin.items() if value}
+        return DenseFeature.trained_settings(self) | {
+            name: value for name, value in pin.items() if value
+        }
 
-    def pinned(self, stored: Mapping[str, str] | None) -> Self:
+    def with_pinned_encoder(self, stored: Mapping[str, str] | None) -> Self:
         """Return the feature with its encoder pinned to one version.
 
         stored: The feature's settings in the checkpoint store, or None to pin the currently available
@@ -234,7 +251,7 @@ class EncodedText(_VectorFeature):
         Raises FeatureError if the encoder differs from the stored one, or ModelError if it cannot load.
         """
         if stored is None:
-            files = encoder_files(self.encoder_spec())
+            files = locate_encoder_files(self.encoder_spec())
             found = replace(self, commit=files.revision, checksum=files.checksum)
             found.load()  # a store must not record an encoder that does not work
             return found
@@ -245,16 +262,16 @@ class EncodedText(_VectorFeature):
             return self
         found = replace(self, commit=commit, checksum=checksum, is_legacy=is_legacy)
         if not checksum and (self.prompt, self.max_tokens, self.unit_length) != (None, None, True):
-            raise found.mismatch()
+            raise found.mismatch_error()
         if self.revision in (None, commit):
             try:
-                files = encoder_files(found.encoder_spec(), download=False)
+                files = locate_encoder_files(found.encoder_spec(), download=False)
             except ModelError:
                 return found  # not every process encodes texts, and those that do check the files
         else:
-            files = encoder_files(replace(found.encoder_spec(), revision=self.revision))
+            files = locate_encoder_files(replace(found.encoder_spec(), revision=self.revision))
         if checksum not in (None, files.checksum):
-            raise found.mismatch()
+            raise found.mismatch_error()
         if is_legacy and self.encoder != DEFAULT_ENCODER:
             logger.warning(
                 "feature %s still uses mean pooling over the first %d tokens, because its store was "
@@ -263,7 +280,7 @@ class EncodedText(_VectorFeature):
             )
         return replace(found, commit=commit or files.revision, checksum=files.checksum)
 
-    def mismatch(self) -> FeatureError:
+    def mismatch_error(self) -> FeatureError:
         """Return the error for an encoder that differs from the one the model was trained with."""
         at = "" if self.commit is None else f" (revision {self.commit})"
         return FeatureError(
@@ -285,7 +302,7 @@ class EncodedText(_VectorFeature):
         )
 
     def check_request(self, rows: InputRows) -> None:
-        new = self.load().count_new(self._texts(rows)[0])
+        new = self.load().count_uncached(self._distinct_texts(rows)[0])
         if new > _MOST_NEW_TEXTS:
             raise FeatureError(
                 self.name,
@@ -293,29 +310,29 @@ class EncodedText(_VectorFeature):
                 f"{_MOST_NEW_TEXTS} new texts per request, or store them per ID with attribute_of",
             )
 
-    def given(self, rows: InputRows) -> F32:
+    def read_vectors(self, rows: InputRows) -> F32:
         """Encode the texts. Raises ModelError if the encoder is unavailable or has the wrong output size."""
-        distinct, codes = self._texts(rows)
+        distinct, codes = self._distinct_texts(rows)
         # The last row stays NaN, for examples without a text.
         found = np.full((len(distinct) + 1, self.size), np.nan, np.float32)
         for at, text in enumerate(distinct):
             if text not in rows.missing.texts:
-                found[at] = self.load().vector(text)
+                found[at] = self.load().encode(text)
         return found[codes]
 
-    def _texts(self, rows: InputRows) -> tuple[list[Any], I64]:
+    def _distinct_texts(self, rows: InputRows) -> tuple[list[Any], I64]:
         """Return the distinct texts, and each row's index among them or -1."""
-        column, failed = texts(rows.scalars(self.name, self.column))
+        column, failed = as_strings(rows.scalar_column(self.name, self.column))
         if failed is not None:
             rows.reject(failed, self.name, self.column, NOT_TEXT)
-        distinct, codes = dictionary(trimmed(column))
+        distinct, codes = dictionary_encode(trimmed(column))
         return distinct.to_pylist(), codes
 
     def load(self) -> TextEncoder:
         """Return the cached text encoder. Raises if it cannot load or has the wrong output size."""
-        from trilith.model.encoder.text_encoder import text_encoder
+        from trilith.model.encoder.text_encoder import load_text_encoder
 
-        found = text_encoder(self.encoder_spec())
+        found = load_text_encoder(self.encoder_spec())
         if found.size != self.size:
             raise FeatureError(
                 self.name, f"{self.encoder} outputs {found.size} dimensions; set size: {found.size}"
@@ -338,7 +355,7 @@ class StoredVectors(AttributeEnricher):
     crosses = ()
 
     @classmethod
-    def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
+    def from_spec(cls, spec: FeatureSpec, *, expires: bool) -> Self:
         found = tuple(
             feature for feature in spec.dense if feature.is_vector and feature.attribute_of
         )
@@ -353,7 +370,9 @@ class StoredVectors(AttributeEnricher):
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
         updates = np.zeros_like(rows)
-        for vectors, own in zip(self._within(examples.writable_dense()), keys.places, strict=True):
+        for vectors, own in zip(
+            self._vector_views(examples.writable_dense()), keys.places, strict=True
+        ):
             lacks, values = np.isnan(vectors[:, 0]), slice(1, 1 + vectors.shape[1])
             source, new, written = latest_sources(examples, own, ~lacks, rows, updates)
             vectors[lacks & (source < 0)] = 0
@@ -362,25 +381,29 @@ class StoredVectors(AttributeEnricher):
             updates[new, values] = vectors[written]
         return Enriched(keys.fids, rows, updates)
 
-    def logged(self, batch: Batch) -> Mapping[str, Column]:
-        pairs = zip(self.features, self._within(batch.dense), strict=True)
+    def logged_columns(self, batch: Batch) -> Mapping[str, Column]:
+        pairs = zip(self.features, self._vector_views(batch.dense), strict=True)
         ends = np.arange(batch.size + 1)
         return {
-            served_column(feature): Lists(ends * feature.size, pa.array(vectors.flatten())).column
+            served_column(feature): ListColumn(
+                ends * feature.size, pa.array(vectors.flatten())
+            ).column
             for feature, vectors in pairs
         }
 
-    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
+    def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         dense = batch.dense.copy()
-        for feature, vectors in zip(self.features, self._within(dense), strict=True):
+        for feature, vectors in zip(self.features, self._vector_views(dense), strict=True):
             name = served_column(feature)
-            if rows.says(name):
-                served = Vector(feature.name, name, feature.size, unit_length=False).given(rows)
+            if rows.has_typed_column(name):
+                served = Vector(feature.name, name, feature.size, unit_length=False).read_vectors(
+                    rows
+                )
                 np.copyto(vectors, served, where=~np.isnan(served))
             vectors[np.isnan(vectors[:, 0])] = 0
         return replace(batch, dense=dense)
 
-    def _within(self, dense: F32) -> list[F32]:
+    def _vector_views(self, dense: F32) -> list[F32]:
         """Return a view of each vector feature's columns in the dense input matrix."""
         pairs = zip(self.features, self.begins, strict=True)
         return [dense[:, begin : begin + feature.size] for feature, begin in pairs]

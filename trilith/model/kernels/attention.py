@@ -36,7 +36,7 @@ def _dot(left: F32, left_at: Int, right: F32, right_at: Int, n: Int) -> np.float
 
 
 @inlined
-def _fill(target: F32) -> None:
+def _fill_zeros(target: F32) -> None:
     for i in range(target.shape[0]):
         store(target, i, _ZERO)
 
@@ -70,7 +70,7 @@ def attend(
             continue
         # Fold the target into one matrix and one bias that all history entries share.
         q = load(targets, i) * width + lead
-        _fill(own)
+        _fill_zeros(own)
         for d in range(dim):
             copy_16_floats(own, d * UNITS, weight, d * UNITS)
             add_16_floats(own, d * UNITS, load(rows, q + d), weight, part + d * UNITS)
@@ -123,7 +123,7 @@ def attend_gradient(
             for u in range(UNITS):
                 product = load(rows, q + d) * load(weight, part + d * UNITS + u)
                 store(turned, u * dim + d, load(weight, d * UNITS + u) + product)
-        _fill(down)
+        _fill_zeros(down)
         for k in range(begin, end):
             h, at = load(entries, k) * width + lead, k * UNITS
             dshare = _dot(dpooled, above, rows, h, dim)

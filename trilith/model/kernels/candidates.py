@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import F32, I64, Int
-from trilith.base.jit.decorators import brief_kernel, kernel
+from trilith.base.jit.decorators import gil_kernel, kernel
 from trilith.model.kernels.embedding import add_scaled
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.rows import copy_floats
@@ -30,8 +30,8 @@ def add_weights(rows: F32, places: I64, shared: Int, logits: F32) -> None:
             store(logits, i, load(logits, i) + load(rows, load(places, at + i)))
 
 
-@brief_kernel
-def add_weights_of_few(rows: F32, places: I64, shared: Int, logits: F32) -> None:
+@gil_kernel
+def add_weights_small(rows: F32, places: I64, shared: Int, logits: F32) -> None:
     """Run add_weights() without releasing the GIL, which is faster for small inputs."""
     add_weights(rows, places, shared, logits)
 
@@ -83,8 +83,8 @@ def add_pairs(
         store(logits, i, total + _HALF * sum_of_squares(sums, dim, dim))
 
 
-@brief_kernel
-def add_pairs_of_few(
+@gil_kernel
+def add_pairs_small(
     rows: F32,
     dim: Int,
     places: I64,

@@ -8,7 +8,7 @@ from trilith.ps.kernels.intrinsics import intrinsic
 
 
 @intrinsic
-def halves_below(typingctx: Any, left: Any, right: Any) -> Any:
+def compare_half_ranks(typingctx: Any, left: Any, right: Any) -> Any:
     """Return in each lane 2 if `left` is below `right`, 1 if they are equal, and otherwise 0."""
 
     def codegen(_context: Any, builder: Any, _signature: Any, args: Any) -> Any:

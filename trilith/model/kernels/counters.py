@@ -7,8 +7,8 @@ import math
 import numpy as np
 
 from trilith.base.arrays import F32, F64, I64, U8, U32, U64, Int
-from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel
-from trilith.model.kernels.slates import within_slate
+from trilith.base.jit.decorators import gil_kernel, inlined, kernel, with_signature
+from trilith.model.kernels.slates import slate_to_inputs
 from trilith.ps.kernels.counters import (
     COUNT_PARTS,
     FIRST,
@@ -22,14 +22,14 @@ from trilith.ps.kernels.counters import (
     TIMES,
     CounterLayout,
     add_number,
-    count,
-    is_later,
-    mark_of,
+    advance_windows,
+    count_outcome,
+    is_later_action,
+    last_acted_item,
     panes_behind,
-    reach,
     record_last_action,
 )
-from trilith.ps.kernels.event_order import order_at
+from trilith.ps.kernels.event_order import sort_key_at
 from trilith.ps.kernels.intrinsics import load
 
 # The kinds of statistic.
@@ -57,7 +57,7 @@ def slate_offsets(groups: U64, event_ts_us: I64, slates: I64, ticks: I64) -> Int
 
 
 @kernel
-def acted_on_last(
+def last_acted_items(
     places: I64,
     slates: I64,
     ticks: I64,
@@ -80,9 +80,9 @@ def acted_on_last(
         orders: int64[n], tie-breakers for equal times. marks, times, last_orders, lasts: int64[u], scratch.
     """
     for row in range(len(marks)):
-        marks[row] = mark_of(rows, row * layout.width, layout)
+        marks[row] = last_acted_item(rows, row * layout.width, layout)
         times[row] = np.int64(load(rows, row * layout.width + TIMES + 1))
-        last_orders[row] = order_at(rows, row * layout.width + layout.order_at)
+        last_orders[row] = sort_key_at(rows, row * layout.width + layout.order_at)
         lasts[row] = np.int64(load(rows, row * layout.width + LAST))
     for slate in range(len(slates) - 1):
         for i in range(slates[slate], slates[slate + 1]):
@@ -92,12 +92,12 @@ def acted_on_last(
         for i in range(slates[slate], slates[slate + 1]):
             row = places[i]
             lasts[row] = max(lasts[row], ticks[i])
-            if acted[i] and is_later(ticks[i], orders[i], times[row], last_orders[row]):
+            if acted[i] and is_later_action(ticks[i], orders[i], times[row], last_orders[row]):
                 marks[row], times[row], last_orders[row] = items[i], ticks[i], orders[i]
 
 
 @inlined
-def _shares(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
+def _bucket_weights(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
     """Return how much a counter's two latest time buckets contribute to the window that ends at `tick`."""
     last = np.int64(load(rows, at + LAST))
     now = max(tick, last) - 1
@@ -112,31 +112,31 @@ def _shares(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
 
 
 @inlined
-def _count(rows: U32, i: Int, newest: float, before: float) -> float:
-    """Return the sum of the two time buckets at rows[i], weighted by their _shares()."""
+def _weighted_count(rows: U32, i: Int, newest: float, before: float) -> float:
+    """Return the sum of the two time buckets at rows[i], weighted by their _bucket_weights()."""
     return newest * float(load(rows, i)) + before * float(load(rows, i + 1))
 
 
 @inlined
-def _window(
+def _window_count(
     rows: U32, at: Int, tick: Int, window: Int, outcome: Int, layout: CounterLayout, panes: I64
 ) -> float:
     """Return how often an outcome, such as a click, occurred in the sliding window ending at time `tick`."""
-    newest, before = _shares(rows, at, tick, panes[window])
+    newest, before = _bucket_weights(rows, at, tick, panes[window])
     i = at + layout.counts_at + 2 * (window * layout.pairs + outcome)
-    return _count(rows, i, newest, before)
+    return _weighted_count(rows, i, newest, before)
 
 
 @inlined
-def _two_parts(rows: U32, i: Int) -> Int:
+def _read_split_integer(rows: U32, i: Int) -> Int:
     """Read a non-negative integer that is split across the 32-bit words rows[i] and rows[i + 2]."""
     return np.int64(load(rows, i + 2)) << PART_BITS | np.int64(load(rows, i))
 
 
 @inlined
-def _sum(rows: U32, i: Int) -> float:
+def _read_fixed_point_sum(rows: U32, i: Int) -> float:
     """Decode the signed fixed-point sum that is stored in four words from rows[i] on."""
-    low, high = _two_parts(rows, i), _two_parts(rows, i + 4)
+    low, high = _read_split_integer(rows, i), _read_split_integer(rows, i + 4)
     half, unit = 2.0 ** (2 * PART_BITS), 2.0**-FRACTION_BITS
     if high >> (2 * PART_BITS - 1) == 0:
         return (float(high) * half + float(low)) * unit
@@ -146,19 +146,23 @@ def _sum(rows: U32, i: Int) -> float:
 
 
 @inlined
-def _numbers(
+def _count_and_sum(
     rows: U32, at: Int, tick: Int, window: Int, column: Int, layout: CounterLayout, panes: I64
 ) -> tuple[float, float]:
     """Return the count and sum of a numeric column's values in the sliding window ending at time `tick`."""
-    newest, before = _shares(rows, at, tick, panes[window])
+    newest, before = _bucket_weights(rows, at, tick, panes[window])
     i = at + layout.counts_at + 2 * (window * layout.pairs + layout.outcomes + PARTS * column)
-    many = newest * float(_two_parts(rows, i)) + before * float(_two_parts(rows, i + 1))
+    many = newest * float(_read_split_integer(rows, i)) + before * float(
+        _read_split_integer(rows, i + 1)
+    )
     i += 2 * COUNT_PARTS
-    return many, newest * _sum(rows, i) + before * _sum(rows, i + 1)
+    return many, newest * _read_fixed_point_sum(rows, i) + before * _read_fixed_point_sum(
+        rows, i + 1
+    )
 
 
 @inlined
-def _longest_not_full(rows: U32, at: Int, layout: CounterLayout) -> Int:
+def _longest_unsaturated_window(rows: U32, at: Int, layout: CounterLayout) -> Int:
     """Return the longest time window whose view count is below the counter's limit of about one billion."""
     window = layout.windows - 1
     while window > 0:
@@ -170,7 +174,7 @@ def _longest_not_full(rows: U32, at: Int, layout: CounterLayout) -> Int:
 
 
 @inlined
-def _first(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
+def _first_seen_tick(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
     """Return when an ID was first seen in the longest window, in 2-second units, or 0 if it was not."""
     last, first = np.int64(load(rows, at + LAST)), np.int64(load(rows, at + FIRST))
     behind = panes_behind(max(tick, last), last, longest)
@@ -181,7 +185,7 @@ def _first(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
 
 
 @inlined
-def _latest(rows: U32, at: Int, tick: Int, outcome: Int, longest: Int) -> Int:
+def _latest_outcome_tick(rows: U32, at: Int, tick: Int, outcome: Int, longest: Int) -> Int:
     """Return when an outcome such as a click last occurred, in 2-second units, or 0 if not recently."""
     before = np.int64(load(rows, at + TIMES + outcome))
     now = max(tick, np.int64(load(rows, at + LAST)))
@@ -189,7 +193,7 @@ def _latest(rows: U32, at: Int, tick: Int, outcome: Int, longest: Int) -> Int:
 
 
 @inlined
-def _since(tick: Int, before: Int) -> float:
+def _seconds_since(tick: Int, before: Int) -> float:
     """Return 1 plus the seconds between two times that are given in 2-second ticks, capped at NEVER_S."""
     if before == 0:
         return NEVER_S
@@ -197,7 +201,7 @@ def _since(tick: Int, before: Int) -> float:
 
 
 @inlined
-def _measured(
+def _compute_measure(
     rows: U32,
     at: Int,
     tick: Int,
@@ -217,23 +221,25 @@ def _measured(
         many, total = 0.0, 0.0
         if at >= 0:
             column = outcome - layout.outcomes
-            many, total = _numbers(rows, at, tick, window, column, layout, panes)
+            many, total = _count_and_sum(rows, at, tick, window, column, layout, panes)
         if math.isnan(usual):
             return total / many if many > 0.0 else usual
         return (total + usual * _PRIOR) / (many + _PRIOR)
     if kind == AGE:
-        return _since(tick, _first(rows, at, tick, longest) if at >= 0 else 0)
-    return _since(tick, _latest(rows, at, tick, outcome, longest) if at >= 0 else 0)
+        return _seconds_since(tick, _first_seen_tick(rows, at, tick, longest) if at >= 0 else 0)
+    return _seconds_since(
+        tick, _latest_outcome_tick(rows, at, tick, outcome, longest) if at >= 0 else 0
+    )
 
 
 @inlined
-def _odds(found: float, views: float, usual: float) -> float:
+def _smoothed_odds(found: float, views: float, usual: float) -> float:
     """Return the odds of an outcome per view, smoothed toward the global rate `usual`."""
     return (found + usual * _PRIOR) / (max(views - found, 0.0) + (1.0 - usual) * _PRIOR)
 
 
 @inlined
-def _logarithm(value: float) -> np.float32:
+def _approximate_log2(value: float) -> np.float32:
     """Approximate log2(value) + 127 for a positive value, linearly between powers of two.
 
     This only reinterprets the float's bits, so it is very cheap and identical on every machine.
@@ -255,16 +261,16 @@ def _measure_slate(
     usual: F64,
     out: F32,
 ) -> None:
-    """Compute the statistics of the items in a slate from earlier events only; see measure()."""
+    """Compute the statistics of the items in a slate from earlier events only; see measure_and_count()."""
     width = layout.width
     whole = places[0, begin] * width
-    longest = _longest_not_full(rows, whole, layout)
-    views = _window(rows, whole, tick, longest, 0, layout, panes)
+    longest = _longest_unsaturated_window(rows, whole, layout)
+    views = _window_count(rows, whole, tick, longest, 0, layout, panes)
     for outcome in range(1, layout.outcomes):
-        found = _window(rows, whole, tick, longest, outcome, layout, panes)
+        found = _window_count(rows, whole, tick, longest, outcome, layout, panes)
         usual[outcome] = (found + 1.0) / (max(views, found) + 10.0)
     for column in range(layout.numbers):
-        many, total = _numbers(rows, whole, tick, layout.windows - 1, column, layout, panes)
+        many, total = _count_and_sum(rows, whole, tick, layout.windows - 1, column, layout, panes)
         usual[layout.outcomes + column] = total / many if many > 0.0 else np.nan
     first = 0
     while first < len(measures):
@@ -287,28 +293,30 @@ def _measure_slate(
                 for m in range(first, last):
                     out[m, i] = out[m, i - 1]
             elif kind <= RATE:
-                newest, before = _shares(rows, at, tick, panes[window]) if at >= 0 else (0.0, 0.0)
+                newest, before = (
+                    _bucket_weights(rows, at, tick, panes[window]) if at >= 0 else (0.0, 0.0)
+                )
                 counts = max(at, 0) + layout.counts_at + 2 * window * layout.pairs
-                views = _count(rows, counts, newest, before)
+                views = _weighted_count(rows, counts, newest, before)
                 for m in range(first, last):
                     outcome = measures[m, 2]
-                    found = _count(rows, counts + 2 * outcome, newest, before)
+                    found = _weighted_count(rows, counts + 2 * outcome, newest, before)
                     is_rate = measures[m, 1] == RATE
-                    out[m, i] = _logarithm(
-                        _odds(found, views, usual[outcome]) if is_rate else 1.0 + found
+                    out[m, i] = _approximate_log2(
+                        _smoothed_odds(found, views, usual[outcome]) if is_rate else 1.0 + found
                     )
             else:
                 outcome = measures[first, 2]
-                found = _measured(
+                found = _compute_measure(
                     rows, at, tick, kind, outcome, window, usual[outcome], layout, panes
                 )
-                out[first, i] = np.float32(found) if kind == MEAN else _logarithm(found)
+                out[first, i] = np.float32(found) if kind == MEAN else _approximate_log2(found)
         first = last
 
 
-@called_with(matrices="places happened measures out")
+@with_signature(matrices="places happened measures out")
 @kernel
-def measure(
+def measure_and_count(
     places: I64,
     slates: I64,
     ticks: I64,
@@ -329,7 +337,7 @@ def measure(
     places: int64[keys, n], the row of each example's IDs, or -1. Key 0 is the global row of all examples.
     happened: uint8[outcomes, n]. parts: uint32[n * columns * PARTS], each example's numeric values.
     rows: uint32[u * width], updated in place. counted: Like rows but zeroed; gets only the new counts. If it
-        is empty, nothing is counted. For orders and items, see acted_on_last().
+        is empty, nothing is counted. For orders and items, see last_acted_items().
     measures: int64[m, 4], (key, kind, outcome, window). usual: float64[outcomes + columns], scratch.
     out: float32[m, n], log(1 + count), log(1 + seconds), the log odds of a rate, or a mean.
     """
@@ -346,10 +354,10 @@ def measure(
             for i in range(begin, end):
                 if places[key, i] >= 0:
                     at = places[key, i] * width
-                    _record(
+                    _record_event(
                         rows, at, ticks[i], orders[i], happened, parts, items[i], i, layout, panes
                     )
-                    _record(
+                    _record_event(
                         counted,
                         at,
                         ticks[i],
@@ -364,7 +372,7 @@ def measure(
 
 
 @inlined
-def _record(
+def _record_event(
     rows: U32,
     at: Int,
     tick: Int,
@@ -376,20 +384,20 @@ def _record(
     layout: CounterLayout,
     panes: I64,
 ) -> None:
-    reach(rows, at, tick, layout, panes)
+    advance_windows(rows, at, tick, layout, panes)
     if layout.outcomes > 1 and happened[1, i]:
         record_last_action(rows, at, tick, order, item, layout, panes)
     for outcome in range(layout.outcomes):
         if happened[outcome, i]:
-            count(rows, at, tick, outcome, layout, panes)
+            count_outcome(rows, at, tick, outcome, layout, panes)
     for column in range(layout.numbers):
         own = PARTS * (i * layout.numbers + column)
         add_number(rows, at, tick, column, parts, own, layout, panes)
 
 
-@called_with(matrices="places measures measured inputs out")
-@brief_kernel
-def inputs_of_few(
+@with_signature(matrices="places measures measured inputs out")
+@gil_kernel
+def compute_request_statistics(
     places: I64,
     tick: Int,
     rows: U32,
@@ -405,4 +413,4 @@ def inputs_of_few(
     """Compute the statistics of a request's candidates into the last columns of `out`."""
     n = places.shape[1]
     _measure_slate(places, 0, n, tick, rows, layout, panes, measures, usual, measured)
-    within_slate(measured, 0, n, inputs, ordered, out, out.shape[1] - len(inputs))
+    slate_to_inputs(measured, 0, n, inputs, ordered, out, out.shape[1] - len(inputs))

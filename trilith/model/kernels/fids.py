@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.jit.decorators import called_with, inlined, kernel
-from trilith.model.kernels.numbers import INT64_MIN_MAGNITUDE, MINUS, POINT, ZERO, digits_of
+from trilith.base.jit.decorators import inlined, kernel, with_signature
+from trilith.model.kernels.numbers import INT64_MIN_MAGNITUDE, MINUS, POINT, ZERO, parse_digits
 from trilith.model.kernels.xxh3 import LONGEST, xxh3_of_text, xxh3_of_word
 from trilith.ps.kernels.intrinsics import load, load_bytes, store
 
@@ -38,10 +38,10 @@ def integer_identity(word: np.uint64) -> np.uint64:
     return xxh3_of_word(word) & _IDENTITY_MASK
 
 
-@called_with()
-@called_with(read_only="words")
+@with_signature()
+@with_signature(read_only="words")
 @kernel
-def fids_of_words(words: U64, prefix: np.uint64, out: U64) -> None:
+def integers_to_fids(words: U64, prefix: np.uint64, out: U64) -> None:
     """Compute the feature ID of each integer in `words` as `prefix` plus 48 bits. Arrays are uint64[n]."""
     seen = np.uint64(0)
     for i in range(len(words)):
@@ -67,7 +67,7 @@ def _is_zero_fraction(text: U8, at: int, end: int) -> bool:
 
 
 @inlined
-def _means(identity: np.uint64, aliases: U64) -> np.uint64:
+def _resolve_alias(identity: np.uint64, aliases: U64) -> np.uint64:
     """Look up a string hash in the alias table, and return its replacement, or the hash itself if absent."""
     at = np.int64(identity & np.uint64(ALIAS_SLOTS - 1))
     while aliases[2 * at] != np.uint64(0):
@@ -84,7 +84,7 @@ def _are_digits(digits: np.uint64) -> bool:
 
 
 @inlined
-def _value_of_digits(digits: np.uint64) -> np.uint64:
+def _parse_eight_digits(digits: np.uint64) -> np.uint64:
     """Return the number whose 8 decimal digits are the bytes of a word, starting with the lowest byte."""
     digits = (digits * np.uint64(10) + (digits >> np.uint64(8))) & np.uint64(0x00FF00FF00FF00FF)
     digits = (digits * np.uint64(100) + (digits >> np.uint64(16))) & np.uint64(0x0000FFFF0000FFFF)
@@ -105,7 +105,7 @@ def fid_of_text(
         word, zeros = load_bytes(text, begin) << unused, _ZEROS << unused
         digits = word - zeros
         if _are_digits(digits) and ((text[begin] != ZERO) | (end - begin == 1)):
-            return prefix | _value_of_digits(digits), False
+            return prefix | _parse_eight_digits(digits), False
         # Signs and the decimal point precede "0" in ASCII.
         may_be_number = digits & ~word & _HIGH_BITS != 0
     elif 8 < end - begin <= 16:
@@ -113,12 +113,12 @@ def fid_of_text(
         high = (load_bytes(text, begin) << unused) - (_ZEROS << unused)
         low = load_bytes(text, end - 8) - _ZEROS
         if _are_digits(high) & _are_digits(low) & (text[begin] != ZERO):
-            whole = _value_of_digits(high) * np.uint64(10**8) + _value_of_digits(low)
+            whole = _parse_eight_digits(high) * np.uint64(10**8) + _parse_eight_digits(low)
             return prefix | integer_identity(whole), False
     if may_be_number:
         negative = text[begin] == MINUS
         first = begin + 1 if negative else begin
-        value, at, fits = digits_of(text, first, end)
+        value, at, fits = parse_digits(text, first, end)
         if at > first and (text[first] != ZERO or at == first + 1):
             fraction = at < end and _is_zero_fraction(text, at, end)
             if at == end or fraction:
@@ -131,12 +131,12 @@ def fid_of_text(
                 return missing, True
     if end - begin > LONGEST:
         return missing, True
-    return prefix | _means(xxh3_of_text(text, begin, end) & _IDENTITY_MASK, aliases), False
+    return prefix | _resolve_alias(xxh3_of_text(text, begin, end) & _IDENTITY_MASK, aliases), False
 
 
-@called_with(read_only="starts text")
+@with_signature(read_only="starts text")
 @kernel
-def fids_of_texts(
+def texts_to_fids(
     starts: I32,
     text: U8,
     prefix: np.uint64,

@@ -15,7 +15,7 @@ import numpy as np
 from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import inlined, kernel
 from trilith.model.kernels.embedding import add_scaled
-from trilith.ps.kernels.intrinsics import add_two_of_16_floats, load, store
+from trilith.ps.kernels.intrinsics import add_scaled_sum_16, load, store
 from trilith.ps.kernels.rows import copy_floats
 from trilith.ps.kernels.sums import sum_of_squares
 
@@ -75,7 +75,7 @@ def _add_sum(
     """Add scale * a + b to `target` in place, for n floats from the given offsets."""
     done = np.int64(0)
     while done + 16 <= n:
-        add_two_of_16_floats(target, at + done, scale, a, a_at + done, b, b_at + done)
+        add_scaled_sum_16(target, at + done, scale, a, a_at + done, b, b_at + done)
         done += 16
     while done < n:
         moved = scale * load(a, a_at + done) + load(b, b_at + done)

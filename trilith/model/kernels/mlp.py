@@ -21,7 +21,7 @@ _NO_FLOOR = np.float32(-np.inf)
 
 
 @inlined
-def _product(a: F32, a_at: Int, b: F32, b_at: Int, n: Int) -> np.float32:
+def _dot_product(a: F32, a_at: Int, b: F32, b_at: Int, n: Int) -> np.float32:
     """Return the dot product of n floats from a[a_at:] and b[b_at:]. n must be a multiple of 8."""
     s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = _ZERO
     for i in range(0, n, 8):
@@ -37,7 +37,7 @@ def _product(a: F32, a_at: Int, b: F32, b_at: Int, n: Int) -> np.float32:
 
 
 @inlined
-def _add_some(
+def _add_mlp_range(
     x: F32,
     m: Int,
     begin: Int,
@@ -97,7 +97,7 @@ def _add_some(
         below, above = above, below
     width = widths[widths.shape[0] - 1]
     for i in range(begin, min(end, logits.shape[0])):
-        own = _product(h, below + (i - begin) * width, packed, at, width)
+        own = _dot_product(h, below + (i - begin) * width, packed, at, width)
         store(logits, i, load(logits, i) + own)
 
 
@@ -131,6 +131,6 @@ def add_mlp(
             shared, 0, 0, lines, 0, given, packed, panel, packed, bias, base, p, 0, _NO_FLOOR
         )
     for begin in range(0, m, AT_ONCE):
-        _add_some(
+        _add_mlp_range(
             x, m, begin, min(m, begin + AT_ONCE), given, lines, widths, packed, base, h, logits
         )

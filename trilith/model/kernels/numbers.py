@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.jit.decorators import called_with, inlined, kernel
+from trilith.base.jit.decorators import inlined, kernel, with_signature
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I32, I64, U8, Bool
@@ -25,7 +25,7 @@ _TRIAL = 64
 
 
 @inlined
-def digits_of(text: U8, begin: int, end: int) -> tuple[np.uint64, int, bool]:
+def parse_digits(text: U8, begin: int, end: int) -> tuple[np.uint64, int, bool]:
     """Parse the leading digits of text[begin:end]; return (value, end offset, whether it fits 64 bits)."""
     value = np.uint64(0)
     fits = True
@@ -43,7 +43,7 @@ def digits_of(text: U8, begin: int, end: int) -> tuple[np.uint64, int, bool]:
     return value, at, fits
 
 
-@called_with(read_only="starts text")
+@with_signature(read_only="starts text")
 @kernel
 def parse_integers(starts: I32, text: U8, out: I64, other: Bool) -> int:
     """Parse strings of digits with an optional minus sign as int64, and return how many failed to parse.
@@ -55,7 +55,7 @@ def parse_integers(starts: I32, text: U8, out: I64, other: Bool) -> int:
         begin, end = int(starts[i]), int(starts[i + 1])
         negative = begin < end and text[begin] == MINUS
         first = begin + 1 if negative else begin
-        value, at, fits = digits_of(text, first, end)
+        value, at, fits = parse_digits(text, first, end)
         other[i] = at == first or at < end or not fits or value >= INT64_MIN_MAGNITUDE
         out[i] = 0
         if other[i]:
@@ -65,9 +65,9 @@ def parse_integers(starts: I32, text: U8, out: I64, other: Bool) -> int:
     return others
 
 
-@called_with(read_only="starts text")
+@with_signature(read_only="starts text")
 @kernel
-def decimals(starts: I32, text: U8, out: F64, other: Bool) -> int:
+def parse_decimals(starts: I32, text: U8, out: F64, other: Bool) -> int:
     """Parse plain decimal strings such as "-12.50" as float64, and return how many failed to parse.
 
     starts: int32[n + 1], offsets into text (uint8[m]). out: float64[n], correctly rounded. It is NaN for an

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel
+from trilith.base.jit.decorators import gil_kernel, inlined, kernel, with_signature
 from trilith.ps.kernels.intrinsics import load
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def _write_scores(
             out[i, column] = score if x == x else np.float32(0)
 
 
-@called_with(matrices="values quantiles out")
+@with_signature(matrices="values quantiles out")
 @kernel
 def normal_scores(
     values: F32, columns: I64, quantiles: F32, scores: F32, level: F32, out: F32
@@ -73,9 +73,9 @@ def normal_scores(
     _write_scores(values, columns, quantiles, scores, level, out)
 
 
-@called_with(matrices="values quantiles out")
-@brief_kernel
-def normal_scores_of_few(
+@with_signature(matrices="values quantiles out")
+@gil_kernel
+def normal_scores_small(
     values: F32, columns: I64, quantiles: F32, scores: F32, level: F32, out: F32
 ) -> None:
     """Run normal_scores() without releasing the GIL, for small inputs."""

@@ -7,7 +7,12 @@ import numpy as np
 from trilith.base.arrays import I64, U32, U64, Bool, Int
 from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.intrinsics import load
-from trilith.ps.kernels.sequences import ENTRY, bits_at, remember, sequenced
+from trilith.ps.kernels.sequences import (
+    ENTRY,
+    insert_history_event,
+    next_sort_key,
+    read_entry_value,
+)
 
 
 @kernel
@@ -41,12 +46,12 @@ def look_up_and_record(
                 for entry in range(at, at + most * ENTRY, ENTRY):
                     if load(rows, entry) == np.uint32(0):
                         break
-                    out[found] = np.uint64(bits_at(rows, entry))
+                    out[found] = np.uint64(read_entry_value(rows, entry))
                     found += 1
             offsets[i + 1] = found
         for i in range(slates[slate], slates[slate + 1]):
             if happened[i] and places[i] >= 0:
                 at = places[i] * width
-                order = sequenced(rows, at, width, ticks[i], orders[i])
-                remember(rows, at, width, ticks[i], order, bits[i])
-                remember(recorded, at, width, ticks[i], order, bits[i])
+                order = next_sort_key(rows, at, width, ticks[i], orders[i])
+                insert_history_event(rows, at, width, ticks[i], order, bits[i])
+                insert_history_event(recorded, at, width, ticks[i], order, bits[i])

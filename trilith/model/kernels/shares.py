@@ -17,7 +17,7 @@ _ZERO = np.float32(0)
 
 
 @kernel
-def add_shares(shares: F32, places: I64, width: Int, out: F32) -> None:
+def sum_field_vectors(shares: F32, places: I64, width: Int, out: F32) -> None:
     """Sum the vectors of each example's fields: out[i] += shares[places[f, i]] for every field f.
 
     shares: float32[u, width]. places: int64[fields, n]. out: float32[n, width].
@@ -29,8 +29,8 @@ def add_shares(shares: F32, places: I64, width: Int, out: F32) -> None:
 
 
 @kernel
-def sum_shares(given: F32, places: I64, width: Int, sums: F32) -> None:
-    """Backpropagate through add_shares(): sums[r] = the sum of given[i] wherever places[f, i] == r.
+def sum_field_vectors_gradient(given: F32, places: I64, width: Int, sums: F32) -> None:
+    """Backpropagate through sum_field_vectors(): sums[r] = the sum of given[i] wherever places[f, i] == r.
 
     given: float32[n, width]. sums: float32[u, width].
     """

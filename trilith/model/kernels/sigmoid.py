@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from trilith.base.arrays import F32
-from trilith.base.jit.decorators import brief_kernel, kernel
+from trilith.base.jit.decorators import gil_kernel, kernel
 from trilith.ps.kernels.losses import sigmoid
 
 
@@ -19,7 +19,7 @@ def sigmoids(logits: F32, out: F32) -> bool:
     return finite
 
 
-@brief_kernel
-def sigmoids_of_few(logits: F32, out: F32) -> bool:
+@gil_kernel
+def sigmoids_small(logits: F32, out: F32) -> bool:
     """Run sigmoids() without releasing the GIL, which is faster for small inputs."""
     return sigmoids(logits, out)

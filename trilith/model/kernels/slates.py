@@ -7,9 +7,9 @@ import math
 import numpy as np
 
 from trilith.base.arrays import F32, I64, Int
-from trilith.base.jit.decorators import called_with, inlined, kernel
-from trilith.model.kernels.comparing import halves_below
-from trilith.ps.kernels.lanes import LANES, lanes_of, load_lanes, store_lanes
+from trilith.base.jit.decorators import inlined, kernel, with_signature
+from trilith.model.kernels.comparing import compare_half_ranks
+from trilith.ps.kernels.lanes import LANES, broadcast, load_lanes, store_lanes
 
 # How a statistic is transformed within its slate.
 PLAIN, LEAD, RANK, SIZE = 0, 1, 2, 3
@@ -18,7 +18,7 @@ SHORT_SLATE = 512
 
 
 @inlined
-def _sort(values: F32, size: Int) -> None:
+def _shell_sort(values: F32, size: Int) -> None:
     """Sort values[:size] in ascending order (Shellsort with the gaps of Ciura 2001)."""
     for gap in (701, 301, 132, 57, 23, 10, 4, 1):
         for i in range(gap, size):
@@ -45,7 +45,7 @@ def _count_below(ordered: F32, size: Int, value: np.float32, equal: bool) -> Int
 
 
 @inlined
-def _count_halves(values: F32, halves: F32) -> None:
+def _compute_half_ranks(values: F32, halves: F32) -> None:
     """Set halves[i] to twice the number of values below values[i], plus the number equal to it."""
     size = len(values)
     if size < LANES:
@@ -56,17 +56,17 @@ def _count_halves(values: F32, halves: F32) -> None:
         return
     for block in range(0, size, LANES):
         at = min(block, size - LANES)
-        own, total = load_lanes(values, at), lanes_of(np.float32(0))
+        own, total = load_lanes(values, at), broadcast(np.float32(0))
         for j in range(size):
-            total = total + halves_below(lanes_of(values[j]), own)
+            total = total + compare_half_ranks(broadcast(values[j]), own)
         store_lanes(halves, at, total)
 
 
 @inlined
-def within_slate(
+def slate_to_inputs(
     measured: F32, begin: Int, end: Int, inputs: I64, ordered: F32, out: F32, first: Int
 ) -> None:
-    """Convert the statistics of one slate (items shown together) to model inputs; see within_slates()."""
+    """Convert the statistics of one slate (items shown together) to model inputs; see slates_to_inputs()."""
     size = end - begin
     for k in range(len(inputs)):
         m, context, column = inputs[k, 0], inputs[k, 1], first + k
@@ -87,7 +87,7 @@ def within_slate(
             for i in range(begin, end):
                 value = measured[m, i]
                 ordered[i - begin] = np.float32(np.inf) if math.isnan(value) else value
-            _sort(ordered, size)
+            _shell_sort(ordered, size)
             for i in range(begin, end):
                 value = measured[m, i]
                 lower = _count_below(ordered, size, value, False)
@@ -96,15 +96,15 @@ def within_slate(
                 out[i, column] = value if math.isnan(value) else rank
         else:
             values, halves = measured[m, begin:end], ordered[:size]
-            _count_halves(values, halves)
+            _compute_half_ranks(values, halves)
             for i in range(size):
                 rank = np.float32(halves[i] / (2.0 * size))
                 out[begin + i, column] = values[i] if math.isnan(values[i]) else rank
 
 
-@called_with(matrices="measured inputs out")
+@with_signature(matrices="measured inputs out")
 @kernel
-def within_slates(measured: F32, slates: I64, inputs: I64, ordered: F32, out: F32) -> None:
+def slates_to_inputs(measured: F32, slates: I64, inputs: I64, ordered: F32, out: F32) -> None:
     """Turn statistics into model inputs: unchanged, minus the slate mean, or ranked within the slate.
 
     measured: float32[m, n]. slates: int64[p + 1], slate offsets. ordered: float32[n], scratch.
@@ -114,4 +114,4 @@ def within_slates(measured: F32, slates: I64, inputs: I64, ordered: F32, out: F3
     """
     first = out.shape[1] - len(inputs)
     for slate in range(len(slates) - 1):
-        within_slate(measured, slates[slate], slates[slate + 1], inputs, ordered, out, first)
+        slate_to_inputs(measured, slates[slate], slates[slate + 1], inputs, ordered, out, first)

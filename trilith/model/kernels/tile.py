@@ -16,7 +16,7 @@ COLUMNS = 16
 WIDE = ROWS * COLUMNS
 
 
-def _tile(rows: int, columns: int = COLUMNS) -> Any:
+def _make_tile_intrinsic(rows: int, columns: int = COLUMNS) -> Any:
     """Build the LLVM intrinsic that computes a tile of a matrix product with `rows` rows."""
 
     @intrinsic
@@ -44,23 +44,23 @@ def _tile(rows: int, columns: int = COLUMNS) -> Any:
         """
         at = types.int64
         sig = types.void(x, at, at, lines, at, at, panel, at, start, at, out, at, at, types.float32)
-        return sig, _codegen(rows, columns)
+        return sig, _make_codegen(rows, columns)
 
     return multiply
 
 
-def _codegen(rows: int, columns: int) -> Any:
+def _make_codegen(rows: int, columns: int) -> Any:
     lanes = ir.VectorType(ir.FloatType(), columns)
     many = ir.IntType(64)
 
-    def vector(context: Any, builder: Any, kind: Any, array: Any, at: Any) -> Any:
+    def vector_pointer(context: Any, builder: Any, kind: Any, array: Any, at: Any) -> Any:
         return builder.bitcast(address_of(context, builder, kind, array, at), lanes.as_pointer())
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         x, x_at, x_width, lines, lines_at, depth, panel, panel_at = args[:8]
         start, start_at, out, out_at, out_width, floor = args[8:]
         kinds = signature.args
-        begin = builder.load(vector(context, builder, kinds[8], start, start_at), align=4)
+        begin = builder.load(vector_pointer(context, builder, kinds[8], start, start_at), align=4)
         sums = [cgutils.alloca_once(builder, lanes) for _ in range(rows)]
         for total in sums:
             builder.store(begin, total)
@@ -73,7 +73,9 @@ def _codegen(rows: int, columns: int) -> Any:
                 address_of(context, builder, kinds[3], lines, builder.add(lines_at, loop.index))
             )
             weights_at = builder.add(panel_at, builder.mul(line, many(columns)))
-            weights = builder.load(vector(context, builder, kinds[6], panel, weights_at), align=4)
+            weights = builder.load(
+                vector_pointer(context, builder, kinds[6], panel, weights_at), align=4
+            )
             for i, total in enumerate(sums):
                 at = builder.add(x_at, builder.add(builder.mul(x_width, many(i)), loop.index))
                 factor = builder.load(address_of(context, builder, kinds[0], x, at))
@@ -84,12 +86,12 @@ def _codegen(rows: int, columns: int) -> Any:
             found = builder.load(total)
             found = builder.select(builder.fcmp_ordered("<", found, least), least, found)
             at = builder.add(out_at, builder.mul(out_width, many(i)))
-            builder.store(found, vector(context, builder, kinds[10], out, at), align=4)
+            builder.store(found, vector_pointer(context, builder, kinds[10], out, at), align=4)
         return context.get_dummy_value()
 
     return codegen
 
 
-multiply_row: Any = _tile(1)
-multiply_rows: Any = _tile(ROWS)
-multiply_wide_row: Any = _tile(1, WIDE)
+multiply_row: Any = _make_tile_intrinsic(1)
+multiply_rows: Any = _make_tile_intrinsic(ROWS)
+multiply_wide_row: Any = _make_tile_intrinsic(1, WIDE)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.jit.decorators import brief_kernel, kernel
+from trilith.base.jit.decorators import gil_kernel, kernel
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I32, I64, U32, U64
@@ -48,7 +48,7 @@ def unique_fids(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -
     return u
 
 
-@brief_kernel
-def unique_of_few(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -> int:
+@gil_kernel
+def unique_fids_small(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -> int:
     """Run unique_fids() without releasing the GIL, which is faster for small inputs."""
     return unique_fids(fids, table, unique, counts, inverse)

@@ -29,14 +29,14 @@ _SECRET = np.frombuffer(
 )
 
 
-def _word(at: int) -> np.uint64:
+def _secret_word(at: int) -> np.uint64:
     return np.uint64(int.from_bytes(_SECRET[at : at + 8].tobytes(), "little"))
 
 
-_FLIP_3 = np.uint64((int(_word(0)) & 0xFFFFFFFF) ^ (int(_word(0)) >> 32))
-_FLIP_8 = _word(8) ^ _word(16)
-_FLIP_16_LOW = _word(24) ^ _word(32)
-_FLIP_16_HIGH = _word(40) ^ _word(48)
+_FLIP_3 = np.uint64((int(_secret_word(0)) & 0xFFFFFFFF) ^ (int(_secret_word(0)) >> 32))
+_FLIP_8 = _secret_word(8) ^ _secret_word(16)
+_FLIP_16_LOW = _secret_word(24) ^ _secret_word(32)
+_FLIP_16_HIGH = _secret_word(40) ^ _secret_word(48)
 
 # Every constant is a uint64, since numba turns uint64 with a plain int into a float.
 _P32_MASK = np.uint64(0xFFFFFFFF)
@@ -50,11 +50,11 @@ _PMX_2 = np.uint64(0x9FB21C651E98DF25)
 @inlined
 def xxh3_of_word(word: np.uint64) -> np.uint64:
     """Return the 64-bit XXH3 hash of the word's 8 little-endian bytes."""
-    return _of_halves((word >> np.uint64(32)) | (word << np.uint64(32)), np.uint64(8))
+    return _hash_4_to_8_bytes((word >> np.uint64(32)) | (word << np.uint64(32)), np.uint64(8))
 
 
 @inlined
-def _of_halves(halves: np.uint64, n: np.uint64) -> np.uint64:
+def _hash_4_to_8_bytes(halves: np.uint64, n: np.uint64) -> np.uint64:
     """Hash 4 to 8 bytes, given the last 4 in the low half of `halves` and the first 4 in the high half."""
     h = halves ^ _FLIP_8
     h ^= ((h << np.uint64(49)) | (h >> np.uint64(15))) ^ (
@@ -74,7 +74,7 @@ def _avalanche(h: np.uint64) -> np.uint64:
 
 
 @inlined
-def _mixed(text: U8, at: int, secret_at: int) -> np.uint64:
+def _mix_16_bytes(text: U8, at: int, secret_at: int) -> np.uint64:
     """Mix 16 bytes of the input with 16 bytes of XXH3's constant secret."""
     return np.uint64(
         folded_product(
@@ -85,20 +85,20 @@ def _mixed(text: U8, at: int, secret_at: int) -> np.uint64:
 
 
 @out_of_line
-def _of_17_to_240(text: U8, begin: int, end: int) -> np.uint64:
+def _hash_17_to_240_bytes(text: U8, begin: int, end: int) -> np.uint64:
     n = end - begin
     h = np.uint64(n) * _P64_1
     if n <= 128:
         for i in range((n - 1) // 32 + 1):
-            h += _mixed(text, begin + 16 * i, 32 * i)
-            h += _mixed(text, end - 16 * (i + 1), 32 * i + 16)
+            h += _mix_16_bytes(text, begin + 16 * i, 32 * i)
+            h += _mix_16_bytes(text, end - 16 * (i + 1), 32 * i + 16)
         return _avalanche(h)
     for i in range(8):
-        h += _mixed(text, begin + 16 * i, 16 * i)
+        h += _mix_16_bytes(text, begin + 16 * i, 16 * i)
     h = _avalanche(h)
     for i in range(8, n // 16):
-        h += _mixed(text, begin + 16 * i, 16 * (i - 8) + 3)
-    h += _mixed(text, end - 16, 136 - 17)
+        h += _mix_16_bytes(text, begin + 16 * i, 16 * (i - 8) + 3)
+    h += _mix_16_bytes(text, end - 16, 136 - 17)
     return _avalanche(h)
 
 
@@ -107,7 +107,7 @@ def xxh3_of_text(text: U8, begin: int, end: int) -> np.uint64:
     """Return the 64-bit XXH3 hash of text[begin:end], which must have 1 to LONGEST bytes."""
     n = end - begin
     if n > 16:
-        return _of_17_to_240(text, begin, end)
+        return _hash_17_to_240_bytes(text, begin, end)
     if n > 8:
         low = load_bytes(text, begin) ^ _FLIP_16_LOW
         high = load_bytes(text, end - 8) ^ _FLIP_16_HIGH
@@ -121,7 +121,7 @@ def xxh3_of_text(text: U8, begin: int, end: int) -> np.uint64:
         for i in range(4):
             first |= np.uint64(text[begin + i]) << np.uint64(8 * i)
             last |= np.uint64(text[end - 4 + i]) << np.uint64(8 * i)
-        return _of_halves(last | (first << np.uint64(32)), np.uint64(n))
+        return _hash_4_to_8_bytes(last | (first << np.uint64(32)), np.uint64(n))
     h = (
         (np.uint64(text[begin]) << np.uint64(16))
         | (np.uint64(text[begin + (n >> 1)]) << np.uint64(24))

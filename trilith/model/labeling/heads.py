@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.model.errors import ModelError
-from trilith.model.graph import joined
+from trilith.model.graph import concat_tensors
 from trilith.model.loss import LOGISTIC, Loss
 from trilith.model.model import DenseShape
 from trilith.ps.optimizers import RunningMean
@@ -58,39 +58,41 @@ class HeadsLoss(Loss):
     def numeric_labels(self) -> list[str]:
         return [head.name for head in self._heads if head.loss.of_numbers]
 
-    def of_head(self, place: int) -> Loss:
+    def head_loss(self, place: int) -> Loss:
         return self._heads[place].loss
 
     def predictions(self, logits: F32) -> F32:
-        return _columns([h.loss.predictions(z) for h, z in zip(self._heads, logits.T, strict=True)])
-
-    def graph(self, logits: Value) -> Value:
-        return joined(
-            [h.loss.graph(logits.columns(at, at + 1)) for at, h in enumerate(self._heads)]
+        return _stack_columns(
+            [h.loss.predictions(z) for h, z in zip(self._heads, logits.T, strict=True)]
         )
 
-    def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:
+    def to_onnx(self, logits: Value) -> Value:
+        return concat_tensors(
+            [h.loss.to_onnx(logits.columns(at, at + 1)) for at, h in enumerate(self._heads)]
+        )
+
+    def logit_gradients(self, logits: F32, predictions: F32, labels: F32) -> F32:
         found = np.zeros_like(logits)
         for at, head in enumerate(self._heads):
             given = ~np.isnan(labels[:, at])
-            found[given, at] = np.float32(head.weight) * head.loss.errors(
+            found[given, at] = np.float32(head.weight) * head.loss.logit_gradients(
                 logits[given, at], predictions[given, at], labels[given, at]
             )
         return found
 
-    def known_shape(self) -> DenseShape:
+    def label_stats_shape(self) -> DenseShape:
         """Return the shape of the label statistics, which have one row per head."""
         optimizer = RunningMean(group=_KNOWN, horizon=_HORIZON)
         return DenseShape((len(self._heads), _KNOWN), optimizer=optimizer)
 
-    def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:
+    def label_stats(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:
         """Return the batch's label statistics by head. A head with no labels in the batch gets zeros."""
         found = np.zeros((len(self._heads), _KNOWN), np.float32)
         for at, head in enumerate(self._heads):
             given = ~np.isnan(labels[:, at])
             if given.any():
                 own = None if weights is None else weights[given]
-                seen = head.loss.observed(labels[given, at], own, logits[given, at], known[at])
+                seen = head.loss.label_stats(labels[given, at], own, logits[given, at], known[at])
                 found[at, : len(seen)] = seen
         return found
 
@@ -104,12 +106,14 @@ class HeadsLoss(Loss):
             scores[:, at] = head.loss.logits(scores[:, at].copy(), own)
         return scores
 
-    def by_score(self, errors: F32, known: F32) -> F32:
+    def score_gradients(self, errors: F32, known: F32) -> F32:
         per_head = zip(self._heads, errors.T, known, strict=True)
-        return _columns([head.loss.by_score(own, seen) for head, own, seen in per_head])
+        return _stack_columns(
+            [head.loss.score_gradients(own, seen) for head, own, seen in per_head]
+        )
 
 
-class OneHead:
+class SingleHeadView:
     """An inference-only view of a multi-task model that predicts a single label."""
 
     def __init__(self, model: Model, several: Loss, name: str) -> None:
@@ -118,13 +122,15 @@ class OneHead:
             known = ", ".join(several.heads) or "only one label"
             raise ModelError(f"unknown label {name!r}; the model has {known}")
         self._model = model
-        self._place = several.heads.index(name) if name else 0
-        self._of_several = bool(several.heads)
-        self.loss = several.of_head(self._place) if isinstance(several, HeadsLoss) else several
+        self._head_index = several.heads.index(name) if name else 0
+        self._is_multi_head = bool(several.heads)
+        self.loss = (
+            several.head_loss(self._head_index) if isinstance(several, HeadsLoss) else several
+        )
 
     def forward(self, inputs: Inputs) -> F32:
         logits = self._model.forward(inputs)
-        return logits[:, self._place] if self._of_several else logits
+        return logits[:, self._head_index] if self._is_multi_head else logits
 
 
 class HeadLabels:
@@ -142,7 +148,7 @@ class HeadLabels:
         """
         found = np.empty((rows.size, len(self._labels)), np.float32)
         for at, label in enumerate(self._labels):
-            own = rows.aside()
+            own = rows.isolated_view()
             found[:, at] = label.extract(own)
             for row, rejection in own.rejections.items():
                 if rejection.is_missing:
@@ -154,5 +160,5 @@ class HeadLabels:
         return found
 
 
-def _columns(arrays: Sequence[F32]) -> F32:
+def _stack_columns(arrays: Sequence[F32]) -> F32:
     return np.ascontiguousarray(np.stack(arrays, axis=1), np.float32)

@@ -13,8 +13,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import plain, trimmed
-from trilith.model.columns.values import texts
+from trilith.model.columns.arrow import simplify, trimmed
+from trilith.model.columns.values import as_strings
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import MISSING, InputRows
 from trilith.model.fids import MISSING_IDENTITY, column_fids
@@ -54,7 +54,7 @@ class _Rule(NamedTuple):
     values: tuple[str, ...]
 
     @property
-    def is_of_numbers(self) -> bool:
+    def is_numeric(self) -> bool:
         """Whether values are compared numerically, which is the case if all of the rule's values are numbers."""
         return all(re.fullmatch(_NUMBER, value) for value in self.values)
 
@@ -83,7 +83,7 @@ class LabelSpec:
                 f"positive_if produces binary labels, but {self.loss.name} loss needs numeric labels; "
                 "remove positive_if or change the loss",
             )
-        _parsed(self.positive_if)
+        _parse_rule(self.positive_if)
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -95,16 +95,16 @@ class LabelSpec:
         Raises FeatureError if the column is missing.
         """
         if self.loss.of_numbers:
-            return self._numbers(rows)
+            return self._numeric_labels(rows)
         if self.positive_if is None:
-            return self._plain_labels(rows)
-        rule = _parsed(self.positive_if)
-        if not rule.is_of_numbers:
-            return self._chosen(rows, rule)
-        numbers = rows.numbers(_FEATURE, self.column)
+            return self._labels_by_encoding(rows)
+        rule = _parse_rule(self.positive_if)
+        if not rule.is_numeric:
+            return self._labels_by_membership(rows, rule)
+        numbers = rows.numeric_column(_FEATURE, self.column)
         bad = ~np.isfinite(numbers.values)
         if bad.any():
-            rows.reject(numbers.missing, _FEATURE, self.column, MISSING)
+            rows.reject(numbers.missing_mask, _FEATURE, self.column, MISSING)
             rows.reject(bad, _FEATURE, self.column, "is not a finite number")
         thresholds = [float(value) for value in rule.values]
         positive: Bool
@@ -114,9 +114,9 @@ class LabelSpec:
             positive = np.isin(numbers.values, thresholds, invert=rule.sign == "not in")
         return (positive & ~bad).astype(np.float32)
 
-    def _chosen(self, rows: InputRows, rule: _Rule) -> F32:
+    def _labels_by_membership(self, rows: InputRows, rule: _Rule) -> F32:
         """Return 1 for the rows whose value satisfies an "in" or "not in" rule, and 0 for the others."""
-        column = plain(rows.identifiers(_FEATURE, self.column))
+        column = simplify(rows.id_column(_FEATURE, self.column))
         slot = np.uint64(0)
         if pt.is_string(column.type):
             column = trimmed(column)
@@ -130,14 +130,14 @@ class LabelSpec:
             positive &= ~absent
         return positive.astype(np.float32)
 
-    def _numbers(self, rows: InputRows) -> F32:
-        numbers = rows.numbers(_FEATURE, self.column)
+    def _numeric_labels(self, rows: InputRows) -> F32:
+        numbers = rows.numeric_column(_FEATURE, self.column)
         values, largest = numbers.values, self.loss.largest_label
         good = np.abs(values) <= largest
         if self.loss.is_of_amounts:
             good &= values >= 0
         if not good.all():
-            rows.reject(numbers.missing, _FEATURE, self.column, MISSING)
+            rows.reject(numbers.missing_mask, _FEATURE, self.column, MISSING)
             rows.reject(~np.isfinite(values), _FEATURE, self.column, "is not a finite number")
             rows.reject(np.abs(values) > largest, _FEATURE, self.column, f"is beyond {largest:g}")
             rows.reject(
@@ -146,12 +146,12 @@ class LabelSpec:
             values = np.where(good, values, 0.0)
         return values.astype(np.float32)
 
-    def _plain_labels(self, rows: InputRows) -> F32:
+    def _labels_by_encoding(self, rows: InputRows) -> F32:
         column, encoding = self.column, rows.encodings.get(self.column, USUAL_ENCODING)
-        negative, positive = _classes(rows, column, encoding)
+        negative, positive = _class_masks(rows, column, encoding)
         if (bad := ~(negative | positive)).any():
-            numbers = rows.numbers(_FEATURE, column)
-            rows.reject(numbers.missing, _FEATURE, column, MISSING)
+            numbers = rows.numeric_column(_FEATURE, column)
+            rows.reject(numbers.missing_mask, _FEATURE, column, MISSING)
             other = bad & (np.isin(numbers.values, (-1, 0)) | (encoding not in STANDARD))
             if column in rows.encodings:
                 found = STANDARD.get(encoding, "another value")
@@ -163,55 +163,58 @@ class LabelSpec:
         return positive.astype(np.float32)
 
 
-def encodings_of(rows: InputRows, column: str) -> dict[str, str]:
+def infer_label_encoding(rows: InputRows, column: str) -> dict[str, str]:
     """Map a column to the binary encoding that fits most of its values. Return {} if they do not show one."""
-    numbers = rows.numbers(_FEATURE, column)
+    numbers = rows.numeric_column(_FEATURE, column)
     names = (*STANDARD, FROM_ONE, *(() if numbers.unreadable is None else _WORDS))
-    counts = {name: np.sum(_classes(rows, column, name), axis=1) for name in names}
+    counts = {name: np.sum(_class_masks(rows, column, name), axis=1) for name in names}
     best = max(counts, key=lambda name: counts[name].sum())
     # Ratings and counts also have 1 and 2, so the other encodings allow only a few stray values.
-    fits = best in STANDARD or counts[best].sum() >= 0.98 * np.count_nonzero(~numbers.missing)
+    fits = best in STANDARD or counts[best].sum() >= 0.98 * np.count_nonzero(~numbers.missing_mask)
     return {column: best} if fits and (best in _WORDS or counts[best][0]) else {}
 
 
 def binary_labels(column: Column, positive_if: str | None = None) -> tuple[F64, str | None]:
     """Return a whole column as 0 and 1, with NaN for invalid values, and the column's encoding."""
     rows = InputRows(pa.record_batch({_FEATURE: column}), np.empty(0, np.int64))
-    rows.encodings = {} if positive_if else encodings_of(rows, _FEATURE)
+    rows.encodings = {} if positive_if else infer_label_encoding(rows, _FEATURE)
     found = LabelSpec(_FEATURE, positive_if).extract(rows).astype(np.float64)
     found[list(rows.rejections)] = np.nan
     return found, rows.encodings.get(_FEATURE)
 
 
-def _classes(rows: InputRows, column: str, encoding: str) -> list[Bool]:
+def _class_masks(rows: InputRows, column: str, encoding: str) -> list[Bool]:
     """Return the masks of a column's negative and positive values in an encoding."""
     if encoding not in _WORDS:
         return [
-            rows.numbers(_FEATURE, column).values == int(value) for value in encoding.split("/")
+            rows.numeric_column(_FEATURE, column).values == int(value)
+            for value in encoding.split("/")
         ]
-    words: Any = pc.call_function("utf8_lower", [trimmed(texts(rows.scalars(_FEATURE, column))[0])])
+    words: Any = pc.call_function(
+        "utf8_lower", [trimmed(as_strings(rows.scalar_column(_FEATURE, column))[0])]
+    )
     return [np.asarray(pc.is_in(words, pa.array([value]))) for value in encoding.split("/")]
 
 
-def _parsed(text: str) -> _Rule:
+def _parse_rule(text: str) -> _Rule:
     match = _RULE.fullmatch(text)
     if match is None:
-        raise _not_a_rule(text)
+        raise _invalid_rule_error(text)
     sign, rest = " ".join(match[1].split()), match[2]
     inside = _LIST.fullmatch(rest)
     if sign in ("in", "not in") and inside is None:
-        raise _not_a_rule(text)
-    values = _values(inside[1] if inside is not None else rest)
+        raise _invalid_rule_error(text)
+    values = _parse_values(inside[1] if inside is not None else rest)
     if not values or (len(values) > 1 and inside is None):
-        raise _not_a_rule(text)
+        raise _invalid_rule_error(text)
     if sign in _COMPARE:
         if len(values) > 1 or not re.fullmatch(_NUMBER, values[0]):
-            raise _not_a_rule(text)
+            raise _invalid_rule_error(text)
         return _Rule(sign, values)
     return _Rule({"==": "in", "!=": "not in"}.get(sign, sign), values)
 
 
-def _values(text: str) -> tuple[str, ...]:
+def _parse_values(text: str) -> tuple[str, ...]:
     """Parse a comma-separated list of values. Return an empty tuple if it is malformed."""
     values: list[str] = []
     at = 0
@@ -227,5 +230,5 @@ def _values(text: str) -> tuple[str, ...]:
     return tuple(values)
 
 
-def _not_a_rule(text: str) -> FeatureError:
+def _invalid_rule_error(text: str) -> FeatureError:
     return FeatureError(_FEATURE, f"positive_if: {text!r} is not a valid rule; {_HOW}")

@@ -48,14 +48,14 @@ class LabelExtremes(SampleMerger):
 
     name = "label_extremes"
 
-    def sample_rows(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
+    def sample_row_count(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
         return 1
 
     def merge(self, weights: F32, _: F32, samples: F32, /) -> None:
         current = weights[0]
         if current[SEEN] >= _PERIOD:
             weights[1], current[SEEN] = current, 0
-        extremes = _extremes(_stored(current), samples[0, _KEPT:])
+        extremes = _select_extremes(_stored_extremes(current), samples[0, _KEPT:])
         current[:_KEPT] += samples[0, :_KEPT]
         current[_KEPT : _KEPT + len(extremes)] = extremes
 
@@ -70,7 +70,7 @@ def extremes_name(label: str = "") -> str:
     return f"{EXTREMES}:{label}" if label else EXTREMES
 
 
-def is_ordinary(label: float, extremes: F32) -> bool:
+def is_ordinary_label(label: float, extremes: F32) -> bool:
     """Return whether a label needs no limit, and changes nothing in its variable except the count SEEN."""
     low, high = (extremes.item(0, _KEPT + _PER_SIDE + side) for side in (-1, 0))
     return 2 * _PER_SIDE <= extremes.item(0, SEEN) < _PERIOD and low <= label <= high
@@ -95,25 +95,25 @@ def limit_outliers(
             continue
         # Extra passes must not make an outlier look common.
         is_new = is_used if batch.repeats is None else is_used & ~batch.repeats
-        old, new = _extremes(*map(_stored, stored)), _extremes(own[is_new])
-        if not len(extremes := _extremes(old, new)):
+        old, new = _select_extremes(*map(_stored_extremes, stored)), _select_extremes(own[is_new])
+        if not len(extremes := _select_extremes(old, new)):
             continue
-        low, high = _limits(extremes)
+        low, high = _inlier_bounds(extremes)
         margin = _GROSS * (high - low)
         is_gross = is_used & ((own < low - margin) | (own > high + margin))
         outliers = own[is_gross & is_new]
-        _report(outliers, int(stored[0, _LIMITED]), low, high)
+        _warn_about_outliers(outliers, int(stored[0, _LIMITED]), low, high)
         sample = np.append((is_new.sum(), len(outliers)), new)
         updates[extremes_name(label)] = sample.astype(np.float32)[None]
         # A model on top of a base model has no label statistics.
         seen, known = stored[:, SEEN].sum(), dense.get(loss.variable)
         if known is not None and len(old) and (old[0] < low or old[-1] > high):
             margin *= max(seen, known[..., 0].max()) >= _YOUNG
-            least, most = _limits(old)
+            least, most = _inlier_bounds(old)
             if least < low - margin or most > high + margin:
                 restart = np.zeros((2, known.size), np.float32)
                 if not label:
-                    restart[0] = _statistics(loss, extremes.clip(low, high), seen + sample[SEEN])
+                    restart[0] = _label_stats(loss, extremes.clip(low, high), seen + sample[SEEN])
                 updates[loss.variable + WITH_STATE] = restart
         batch = replace(batch, labels=labels)
         own.clip(low, high, out=own)
@@ -125,20 +125,20 @@ def limit_outliers(
     return batch, updates
 
 
-def without_outliers(labels: F32) -> F32:
+def clip_outliers(labels: F32) -> F32:
     """Return the labels, limited by their own extremes. NaN stays as it is."""
     given = labels[~np.isnan(labels)]
-    return labels.clip(*_limits(_extremes(given))) if len(given) else labels
+    return labels.clip(*_inlier_bounds(_select_extremes(given))) if len(given) else labels
 
 
-def are_gross(labels: F32) -> Bool:
+def gross_outlier_mask(labels: F32) -> Bool:
     """Return which of the labels lie so far outside the others that training skips them."""
-    usual = without_outliers(labels)
+    usual = clip_outliers(labels)
     found: Bool = abs(labels - usual) > _GROSS * (np.fmax.reduce(usual) - np.fmin.reduce(usual))
     return found
 
 
-def _report(outliers: F32, before: int, low: float, high: float) -> None:
+def _warn_about_outliers(outliers: F32, before: int, low: float, high: float) -> None:
     """Warn about the first outlier that is skipped, and again whenever their number gains a digit."""
     total = before + len(outliers)
     if total > before and (not before or len(str(total)) > len(str(before))):
@@ -149,20 +149,20 @@ def _report(outliers: F32, before: int, low: float, high: float) -> None:
         )
 
 
-def _statistics(loss: Loss, extremes: F32, count: float) -> F32:
+def _label_stats(loss: Loss, extremes: F32, count: float) -> F32:
     """Return the statistics of `count` labels. An outlier stays hidden only while most labels equal the median."""
     weights = np.ones_like(extremes)
     weights[len(weights) // 2] += count - len(weights)
-    first = loss.observed(extremes, weights, extremes, np.zeros(3, np.float32))
+    first = loss.label_stats(extremes, weights, extremes, np.zeros(3, np.float32))
     logits = np.full_like(extremes, loss.base_logit(first.item(1)))
-    return loss.observed(extremes, weights, logits, first)
+    return loss.label_stats(extremes, weights, logits, first)
 
 
-def _stored(row: F32) -> F32:
+def _stored_extremes(row: F32) -> F32:
     return row[_KEPT : _KEPT + int(row[SEEN])]
 
 
-def _extremes(*labels: F32) -> F32:
+def _select_extremes(*labels: F32) -> F32:
     """Return the smallest and the largest labels in ascending order, or all labels if there are few."""
     found = np.sort(np.concatenate(labels))
     if len(found) <= 2 * _PER_SIDE:
@@ -170,7 +170,7 @@ def _extremes(*labels: F32) -> F32:
     return np.concatenate([found[:_PER_SIDE], found[-_PER_SIDE:]])
 
 
-def _limits(extremes: F32) -> tuple[float, float]:
+def _inlier_bounds(extremes: F32) -> tuple[float, float]:
     """Return the smallest and the largest of the sorted labels that are no outliers."""
     values = extremes.astype(np.float64)
     # If most labels are equal, as revenue is mostly 0, only the other labels tell what is usual.

@@ -63,7 +63,7 @@ class WeightSpec:
         default=None,
     )
 
-    def counts_of(self, batch: Batch, *, is_block: bool) -> tuple[F64 | None, str | None]:
+    def example_counts(self, batch: Batch, *, is_block: bool) -> tuple[F64 | None, str | None]:
         """Return the number of examples that each row stands for, or None for relative weights, and any warning."""
         weights, first = (
             np.asarray(batch.weights, np.float64),
@@ -99,16 +99,16 @@ class WeightSpec:
 
         Raises FeatureError if the column is missing.
         """
-        numbers = rows.numbers(_FEATURE, self.column)
+        numbers = rows.numeric_column(_FEATURE, self.column)
         bad = ~((numbers.values >= 0.0) & np.isfinite(numbers.values))
         if bad.any():
-            rows.reject(numbers.missing, _FEATURE, self.column, "is missing")
+            rows.reject(numbers.missing_mask, _FEATURE, self.column, "is missing")
             rows.reject(bad, _FEATURE, self.column, "is not a finite, non-negative number")
         weights = np.clip(numbers.values, *_RANGE).astype(np.float32)
         return np.where(bad | (numbers.values == 0), np.float32(0), weights)
 
 
-class Scaled(NamedTuple):
+class ScaledBatch(NamedTuple):
     """A batch with its weights for training, the update of HISTOGRAM, and the unit of the weights in metrics."""
 
     batch: Batch
@@ -116,11 +116,11 @@ class Scaled(NamedTuple):
     metrics_unit: float = 1.0
 
 
-def with_scaled_weights(batch: Batch, loss: Loss, dense: Mapping[str, F32]) -> Scaled:
+def scale_sample_weights(batch: Batch, loss: Loss, dense: Mapping[str, F32]) -> ScaledBatch:
     """Divide a batch's weights by a power of two, and limit outliers. Weights of 0 and 1 stay as they are."""
     known, weights = dense.get(HISTOGRAM.name), batch.weights
     if known is None or weights is None or batch.labels is None or not weights.any():
-        return Scaled(batch, {})
+        return ScaledBatch(batch, {})
     used = weights > 0
     classes = ((batch.labels.reshape(batch.size, -1)[:, 0] > 0) & (not loss.of_numbers)).astype(int)
     bins = len(_LEVELS) * classes[used] + 127 - np.rint(np.log2(weights[used])).astype(int)
@@ -138,4 +138,4 @@ def with_scaled_weights(batch: Batch, loss: Loss, dense: Mapping[str, F32]) -> S
     scaled = np.minimum(weights, _OUTLIER * common[classes]) / unit
     update = {HISTOGRAM.name: np.append(len(bins), own / len(bins)).astype(np.float32)}
     metrics_unit = float(common.max() / np.clip(common.max(), *_FOR_METRICS))
-    return Scaled(replace(batch, weights=scaled.astype(np.float32)), update, metrics_unit)
+    return ScaledBatch(replace(batch, weights=scaled.astype(np.float32)), update, metrics_unit)

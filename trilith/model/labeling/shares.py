@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.labeling.outliers import without_outliers
+from trilith.model.labeling.outliers import clip_outliers
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,6 +29,8 @@ class LabelShares:
         """
         loss, known = self.loss, variables.get(self.loss.variable)
         if known is None or known[0] < len(labels):
-            limited = without_outliers(labels[:, 0])
-            known = loss.known_for(limited[~np.isnan(limited)], known)
-        return loss.shares(labels, known), loss.shares(np.zeros(1, np.float32), known)
+            limited = clip_outliers(labels[:, 0])
+            known = loss.updated_stats(limited[~np.isnan(limited)], known)
+        return loss.to_unit_interval(labels, known), loss.to_unit_interval(
+            np.zeros(1, np.float32), known
+        )

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.base.arrays import for_kernel
 from trilith.model.kernels.attention import PLACES, UNITS, attend, attend_gradient
 from trilith.model.model import DenseShape
-from trilith.model.models.embedding import offsets_of
+from trilith.model.models.embedding import field_offsets
 from trilith.model.models.scratch import Scratch
 
 if TYPE_CHECKING:
@@ -43,47 +43,57 @@ class AttentionPooling:
         }
 
     def forward(self, inputs: Inputs, rows: F32) -> None:
-        weight, places, out = self._flat(inputs.dense)
+        weight, places, out = self._flat_variables(inputs.dense)
         own = self._scratch.matrix("own", self._dim + 1, UNITS).reshape(-1)
-        attend(*self._read(inputs), weight, places, out, own, *self._kept(inputs), rows.reshape(-1))
+        attend(
+            *self._kernel_args(inputs),
+            weight,
+            places,
+            out,
+            own,
+            *self._activations(inputs),
+            rows.reshape(-1),
+        )
 
     def backward(self, inputs: Inputs, drows: F32, tables: Mapping[str, F32]) -> dict[str, F32]:
-        weight, _, out = self._flat(inputs.dense)
+        weight, _, out = self._flat_variables(inputs.dense)
         grads = {name: np.zeros_like(inputs.dense[name]) for name in self._variables}
         attend_gradient(
-            *self._read(inputs),
+            *self._kernel_args(inputs),
             weight,
             out,
-            *self._kept(inputs),
+            *self._activations(inputs),
             drows.reshape(-1),
             self._scratch.matrix("turned", UNITS, self._dim).reshape(-1),
             self._scratch.matrix("own", self._dim + 1, UNITS).reshape(-1),
             tables[self._field.table].reshape(-1),
-            *self._flat(grads),
+            *self._flat_variables(grads),
         )
         return grads
 
-    def graph(self, given: GraphInputs) -> Value:
+    def to_onnx(self, given: GraphInputs) -> Value:
         weight, places, out = (given.dense[name] for name in self._variables)
         padded = given.lists[self.name]
         h = padded.rows.columns(self._lead, self._width)
-        q = given.rows[self._target].columns(self._lead, self._width).expanded(1)
+        q = given.rows[self._target].columns(self._lead, self._width).expand_dims(1)
         by_place = places[np.minimum(np.arange(self._field.longest or 0), PLACES - 1)]
-        units: Value = (h @ weight[0] + (h * q) @ weight[1] + q @ weight[2] + by_place).then("Relu")
-        return ((units @ out[:, None] + padded.share.expanded(1)) * h).sum(1)
+        units: Value = (h @ weight[0] + (h * q) @ weight[1] + q @ weight[2] + by_place).apply(
+            "Relu"
+        )
+        return ((units @ out[:, None] + padded.mean_weight.expand_dims(1)) * h).sum(1)
 
-    def _read(self, inputs: Inputs) -> tuple[F32, int, int, I64, I64, I64]:
+    def _kernel_args(self, inputs: Inputs) -> tuple[F32, int, int, I64, I64, I64]:
         rows = for_kernel(inputs.rows[self._field.table]).reshape(-1)
         inverse = inputs.lookups[self._field.table].inverse
         targets, entries = for_kernel(inverse[self._target]), for_kernel(inverse[self.name])
-        return rows, self._width, self._lead, targets, entries, offsets_of(inputs, self.name)
+        return rows, self._width, self._lead, targets, entries, field_offsets(inputs, self.name)
 
-    def _kept(self, inputs: Inputs) -> tuple[F32, F32]:
+    def _activations(self, inputs: Inputs) -> tuple[F32, F32]:
         """Return the buffers in which forward() saves its activations for backward()."""
         entries = len(inputs.batch.columns[self.name].fids)
         units = self._scratch.matrix("units", entries, UNITS)
         return units.reshape(-1), self._scratch.matrix("shares", entries, 1).reshape(-1)
 
-    def _flat(self, dense: Mapping[str, F32]) -> tuple[F32, F32, F32]:
+    def _flat_variables(self, dense: Mapping[str, F32]) -> tuple[F32, F32, F32]:
         weight, places, out = (for_kernel(dense[name]).reshape(-1) for name in self._variables)
         return weight, places, out

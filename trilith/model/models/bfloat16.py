@@ -14,7 +14,7 @@ from trilith.base.jit.kernel_target import native_target
 from trilith.model.models.kernels.bfloat16 import BLOCK, multiply, sum_outer_products
 from trilith.model.models.kernels.pair_tile import COLUMNS, ROWS
 from trilith.model.models.scratch import Scratch
-from trilith.model.products import FLOAT32, Products
+from trilith.model.products import FLOAT32, LayerProducts
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -27,7 +27,7 @@ VARIABLE = "TRILITH_BFLOAT16"
 _LEAST_WORK = 1 << 20
 
 
-class Bfloat16Products(Products):
+class Bfloat16Products(LayerProducts):
     """Products that round their operands to bfloat16, except for small ones. Not thread-safe."""
 
     cost = 0.5
@@ -35,25 +35,27 @@ class Bfloat16Products(Products):
     def __init__(self, *, is_native: bool) -> None:
         self._is_native, self._scratch = is_native, Scratch()
 
-    def output(self, x: F32, weight: F32, out: F32) -> None:
-        if _is_small(len(x), *weight.shape):
-            super().output(x, weight, out)
+    def forward(self, x: F32, weight: F32, out: F32) -> None:
+        if _is_small_product(len(x), *weight.shape):
+            super().forward(x, weight, out)
         else:
             self._multiply(x, weight, out, transposes=False)
 
     def input_gradient(self, dout: F32, weight: F32, dx: F32) -> None:
-        if _is_small(len(dout), *weight.shape):
+        if _is_small_product(len(dout), *weight.shape):
             super().input_gradient(dout, weight, dx)
         else:
             self._multiply(dout, weight, dx, transposes=True)
 
     def weight_gradient(self, x: F32, dout: F32) -> F32:
         (n, k), m = x.shape, dout.shape[1]
-        if _is_small(n, k, m) or len(dout) != n:  # NumPy reports a mismatch
+        if _is_small_product(n, k, m) or len(dout) != n:  # NumPy reports a mismatch
             return super().weight_gradient(x, dout)
         out, depth = np.empty((k, m), np.float32), BLOCK // 2 + 1
         scratch = self._buffers(depth * (k + COLUMNS), depth * (m + COLUMNS), out.size)
-        sum_outer_products(_flat(x), _flat(dout), n, out.reshape(-1), self._is_native, *scratch)
+        sum_outer_products(
+            _flatten(x), _flatten(dout), n, out.reshape(-1), self._is_native, *scratch
+        )
         return out
 
     def _multiply(self, x: F32, weight: F32, out: F32, *, transposes: bool) -> None:
@@ -63,17 +65,17 @@ class Bfloat16Products(Products):
         depth = (k + 1) // 2
         left, panels = self._buffers(depth * ROWS, depth * (m + COLUMNS))
         flat = out.reshape(-1)
-        multiply(_flat(x), _flat(weight), k, transposes, flat, self._is_native, left, panels)
+        multiply(_flatten(x), _flatten(weight), k, transposes, flat, self._is_native, left, panels)
 
     def _buffers(self, *sizes: int) -> list[F32]:
         return [self._scratch.matrix(str(at), 1, size)[0] for at, size in enumerate(sizes)]
 
 
-def _is_small(n: int, k: int, m: int) -> bool:
+def _is_small_product(n: int, k: int, m: int) -> bool:
     return min(n, k, m) < COLUMNS or n * k * m < _LEAST_WORK
 
 
-def _flat(matrix: F32) -> F32:
+def _flatten(matrix: F32) -> F32:
     return for_kernel(matrix).reshape(-1)
 
 
@@ -82,38 +84,38 @@ def _cpu_features() -> frozenset[str]:
     return frozenset(native_target().needs)
 
 
-def has_instruction() -> bool:
+def has_avx512_bf16() -> bool:
     """Return whether this CPU has AVX-512 BF16."""
     return {"avx512f", "avx512bw", "avx512bf16"} <= _cpu_features()
 
 
-def is_selected(precision: str) -> bool:
+def is_bfloat16_selected(precision: str) -> bool:
     """Return whether a value of `train.precision` other than float32 selects bfloat16 on this CPU."""
     if (assumed := os.environ.get(VARIABLE)) in ("slow", "fast"):
         return assumed == "fast"
     # Only AMD's CPUs have SSE4a. Intel's run the instruction more slowly than float32.
-    return has_instruction() and (precision == "bfloat16" or "sse4a" in _cpu_features())
+    return has_avx512_bf16() and (precision == "bfloat16" or "sse4a" in _cpu_features())
 
 
-def training_products(precision: str) -> Products:
+def training_products(precision: str) -> LayerProducts:
     """Return the products for one model to train with on this CPU, given `train.precision`."""
-    if precision != "float32" and is_selected(precision):
-        return Bfloat16Products(is_native=has_instruction()) if _passes_check() else FLOAT32
+    if precision != "float32" and is_bfloat16_selected(precision):
+        return Bfloat16Products(is_native=has_avx512_bf16()) if _passes_self_test() else FLOAT32
     if precision == "bfloat16":
         logger.warning("this CPU lacks AVX-512 BF16, so train.precision falls back to float32")
     return FLOAT32
 
 
 @cache
-def _passes_check() -> bool:
+def _passes_self_test() -> bool:
     """Compare the products with float32 on small integers, for which both are exact. Warn if they differ."""
-    rng, products = np.random.default_rng(0), Bfloat16Products(is_native=has_instruction())
+    rng, products = np.random.default_rng(0), Bfloat16Products(is_native=has_avx512_bf16())
     n, k, m = BLOCK + 3, 77, 69
     x, weight, dout = (
         rng.integers(-9, 10, shape).astype(np.float32) for shape in ((n, k), (k, m), (n, m))
     )
     out, dx = np.empty_like(dout), np.empty_like(x)
-    products.output(x, weight, out)
+    products.forward(x, weight, out)
     products.input_gradient(dout, weight, dx)
     found = out, dx, products.weight_gradient(x, dout)
     if all(map(np.array_equal, found, (x @ weight, dout @ weight.T, x.T @ dout))):

@@ -12,7 +12,7 @@ import numpy as np
 
 from trilith.base.section import section
 from trilith.model.batch import Gradients
-from trilith.model.models.options import ModelOptions, kind_key
+from trilith.model.models.options import ModelOptions, kind_field
 from trilith.model.models.scratch import SavedForward
 
 if TYPE_CHECKING:
@@ -59,8 +59,8 @@ class CountingModel(ModelOptions):
     needs_ids = False
     predicts = False
 
-    kind: Literal["counting"] = kind_key()
+    kind: Literal["counting"] = kind_field()
 
-    def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+    def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads
         return Counting(layout)

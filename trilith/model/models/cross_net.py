@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.kernels.layers import cross, cross_gradient
+from trilith.model.kernels.layers import cross_layer, cross_layer_gradient
 from trilith.model.model import DenseShape
 
 if TYPE_CHECKING:
@@ -44,17 +44,17 @@ class CrossNet:
         width, rank, parts = self._width, self._rank, self._parts
         for i in range(self._layers):
             if rank is None:
-                shapes[self._variable(i, "weight")] = DenseShape(
+                shapes[self._variable_name(i, "weight")] = DenseShape(
                     (width, width), math.sqrt(1.0 / width), (parts, parts)
                 )
             else:
-                shapes[self._variable(i, "v")] = DenseShape(
+                shapes[self._variable_name(i, "v")] = DenseShape(
                     (width, rank), math.sqrt(1.0 / width), (parts, None)
                 )
-                shapes[self._variable(i, "u")] = DenseShape(
+                shapes[self._variable_name(i, "u")] = DenseShape(
                     (rank, width), math.sqrt(1.0 / rank), (None, parts)
                 )
-            shapes[self._variable(i, "bias")] = DenseShape((width,), parts=(parts,))
+            shapes[self._variable_name(i, "bias")] = DenseShape((width,), parts=(parts,))
         return shapes
 
     def forward(self, x0: F32, inputs: Inputs) -> F32:
@@ -62,25 +62,25 @@ class CrossNet:
         self._inputs, dense, products = [x0], inputs.dense, inputs.products
         for i in range(self._layers):
             x = self._inputs[-1]
-            z = self._matrix(i, "z", x)
+            z = self._scratch_matrix(i, "z", x)
             if self._rank is None:
-                products.output(x, dense[self._variable(i, "weight")], z)
+                products.forward(x, dense[self._variable_name(i, "weight")], z)
             else:
-                low = self._low(i, "low", x)
-                products.output(x, dense[self._variable(i, "v")], low)
-                products.output(low, dense[self._variable(i, "u")], z)
-            out = self._matrix(i, "out", x)
-            cross(x0, x, z, dense[self._variable(i, "bias")], out)
+                low = self._low_rank_scratch(i, "low", x)
+                products.forward(x, dense[self._variable_name(i, "v")], low)
+                products.forward(low, dense[self._variable_name(i, "u")], z)
+            out = self._scratch_matrix(i, "out", x)
+            cross_layer(x0, x, z, dense[self._variable_name(i, "bias")], out)
             self._inputs.append(out)
         return self._inputs[-1]
 
-    def graph(self, x0: Value, dense: Mapping[str, F32]) -> Value:
+    def to_onnx(self, x0: Value, dense: Mapping[str, F32]) -> Value:
         x = x0
         for i in range(self._layers):
             z = x
             for part in ("weight",) if self._rank is None else ("v", "u"):
-                z = z @ dense[self._variable(i, part)]
-            x = x0 * (z + dense[self._variable(i, "bias")]) + x
+                z = z @ dense[self._variable_name(i, part)]
+            x = x0 * (z + dense[self._variable_name(i, "bias")]) + x
         return x
 
     def backward(self, dout: F32, inputs: Inputs, grads: dict[str, F32]) -> F32:
@@ -96,26 +96,29 @@ class CrossNet:
         for i in reversed(range(self._layers)):
             x = self._inputs[i]
             dbias = np.empty(self._width, np.float32)
-            cross_gradient(x0, self._matrix(i, "z", x), dout, dx0, dz, dbias)
-            grads[self._variable(i, "bias")] = dbias
+            cross_layer_gradient(x0, self._scratch_matrix(i, "z", x), dout, dx0, dz, dbias)
+            grads[self._variable_name(i, "bias")] = dbias
             if self._rank is None:
-                grads[self._variable(i, "weight")] = products.weight_gradient(x, dz)
-                products.input_gradient(dz, dense[self._variable(i, "weight")], through)
+                grads[self._variable_name(i, "weight")] = products.weight_gradient(x, dz)
+                products.input_gradient(dz, dense[self._variable_name(i, "weight")], through)
             else:
-                low, dlow = self._low(i, "low", x), self._low(0, "dlow", x)
-                grads[self._variable(i, "u")] = products.weight_gradient(low, dz)
-                products.input_gradient(dz, dense[self._variable(i, "u")], dlow)
-                grads[self._variable(i, "v")] = products.weight_gradient(x, dlow)
-                products.input_gradient(dlow, dense[self._variable(i, "v")], through)
+                low, dlow = (
+                    self._low_rank_scratch(i, "low", x),
+                    self._low_rank_scratch(0, "dlow", x),
+                )
+                grads[self._variable_name(i, "u")] = products.weight_gradient(low, dz)
+                products.input_gradient(dz, dense[self._variable_name(i, "u")], dlow)
+                grads[self._variable_name(i, "v")] = products.weight_gradient(x, dlow)
+                products.input_gradient(dlow, dense[self._variable_name(i, "v")], through)
             dout += through
         dx0 += dout
         return dx0
 
-    def _variable(self, i: int, part: str) -> str:
+    def _variable_name(self, i: int, part: str) -> str:
         return f"{self._name}.{i}.{part}"
 
-    def _matrix(self, i: int, part: str, like: F32) -> F32:
-        return self._scratch.matrix(self._variable(i, part), *like.shape)
+    def _scratch_matrix(self, i: int, part: str, like: F32) -> F32:
+        return self._scratch.matrix(self._variable_name(i, part), *like.shape)
 
-    def _low(self, i: int, part: str, like: F32) -> F32:
-        return self._scratch.matrix(self._variable(i, part), len(like), self._rank or 0)
+    def _low_rank_scratch(self, i: int, part: str, like: F32) -> F32:
+        return self._scratch.matrix(self._variable_name(i, part), len(like), self._rank or 0)

@@ -17,9 +17,9 @@ from trilith.model.models.options import (
     ModelOptions,
     Width,
     Widths,
-    dim_key,
-    hidden_key,
-    kind_key,
+    dim_field,
+    hidden_field,
+    kind_field,
 )
 from trilith.model.models.scratch import SavedForward, Scratch
 
@@ -62,7 +62,7 @@ class Dcn:
         self._width = self._embedding.width + layout.dense_width
         self._parallel = structure == "parallel"
         self._scratch = Scratch()
-        self._parts = layout.parts(dim)
+        self._parts = layout.input_widths(dim)
         self._cross = CrossNet("cross", self._parts, cross_layers, rank, self._scratch)
         # Rename the crossed inputs, so that weights trained on the plain inputs are not reused for them.
         crossed = tuple((f"crossed\t{name}", extent) for name, extent in self._parts)
@@ -96,11 +96,11 @@ class Dcn:
         self._pending.put(inputs, (crossed, deep))
         return logits
 
-    def graph(self, given: GraphInputs) -> Value:
-        x0 = given.beside(given.stacked(self._layout))
-        crossed = self._cross.graph(x0, given.dense)
-        deep = self._mlp.graph(x0 if self._parallel else crossed, given.dense)
-        logits = given.linear(LINEAR) + deep @ given.dense[_OUT_DEEP][:, None]
+    def to_onnx(self, given: GraphInputs) -> Value:
+        x0 = given.concat_with_dense(given.stack_fields(self._layout))
+        crossed = self._cross.to_onnx(x0, given.dense)
+        deep = self._mlp.to_onnx(x0 if self._parallel else crossed, given.dense)
+        logits = given.linear_term(LINEAR) + deep @ given.dense[_OUT_DEEP][:, None]
         return logits + crossed @ given.dense[_OUT_CROSS][:, None] if self._parallel else logits
 
     def backward(self, dlogits: F32) -> Gradients:
@@ -132,8 +132,8 @@ class DcnModel(ModelOptions):
     has_layers = True
     pools = True
 
-    dim: int = dim_key()
-    hidden: Widths = hidden_key()
+    dim: int = dim_field()
+    hidden: Widths = hidden_field()
     cross_layers: int = key("Number of cross layers.", 3, ge=1, le=MOST_LAYERS, default=2)
     rank: Width | None = key(
         "Rank of the cross layers' weight matrices. Lower ranks are cheaper. If null, full-rank "
@@ -146,8 +146,8 @@ class DcnModel(ModelOptions):
         "stacked",
         default="parallel",
     )
-    kind: Literal["dcn"] = kind_key()
+    kind: Literal["dcn"] = kind_field()
 
-    def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+    def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads
         return Dcn(layout, self.dim, self.hidden, self.cross_layers, self.rank, self.structure)

@@ -9,10 +9,10 @@ import numpy as np
 from trilith.base.section import key, section
 from trilith.model.batch import Gradients
 from trilith.model.errors import ModelOptionsError
-from trilith.model.model import DenseShape, Layered
-from trilith.model.models.fm import machine_graph
+from trilith.model.model import DenseShape, LayeredOutputs
+from trilith.model.models.fm import fm_onnx_logits
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
-from trilith.model.models.options import ModelOptions, Widths, dim_key, hidden_key, kind_key
+from trilith.model.models.options import ModelOptions, Widths, dim_field, hidden_field, kind_field
 from trilith.model.models.pairs import PairEmbedding
 from trilith.model.models.scratch import SavedForward, Scratch
 
@@ -47,11 +47,11 @@ class DeepFm:
         self._embedding = PairEmbedding(layout, dim)
         self._scratch = Scratch()
         self._product = SharedProduct(layout, dim, 1, self._scratch)
-        self._mlp = Mlp("mlp", layout.parts(dim), hidden, self._scratch, self._product)
+        self._mlp = Mlp("mlp", layout.input_widths(dim), hidden, self._scratch, self._product)
         self._pending: SavedForward[tuple[I64, F32, F32, F32]] = SavedForward()
-        self._packed = self._mlp.packed(_OUT)
+        self._packed = self._mlp.to_packed(_OUT)
         # The MLP's input mapping for each field order seen in requests.
-        self._lines: dict[bytes, I64] = {}
+        self._input_mappings: dict[bytes, I64] = {}
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         top = self._mlp.out_width
@@ -65,9 +65,9 @@ class DeepFm:
     def forward(self, inputs: Inputs) -> F32:
         return self.forward_layered(inputs).logits
 
-    def forward_layered(self, inputs: Inputs) -> Layered:
+    def forward_layered(self, inputs: Inputs) -> LayeredOutputs:
         logits = linear_logits(inputs.dense[LINEAR], inputs.batch.dense)
-        columns = self._product.arrange(inputs)
+        columns = self._product.assign_columns(inputs)
         x = self._scratch.matrix("x", inputs.batch.size, self._product.width)
         sums = self._embedding.forward_pairs(inputs, logits, x, columns)
         x[:, x.shape[1] - self._layout.dense_width :] = inputs.batch.dense
@@ -75,34 +75,38 @@ class DeepFm:
         deep = h @ inputs.dense[_OUT]
         logits += deep
         self._pending.put(inputs, (columns, x, sums, h))
-        return Layered(logits, deep, inputs.batch.dense)
+        return LayeredOutputs(logits, deep, inputs.batch.dense)
 
     def forward_candidates(self, candidates: Candidates) -> F32:
         n, dim, shared = candidates.size, self._dim, candidates.shared
         vectors = (len(self._layout.fields) - shared) * dim
         logits = linear_logits(candidates.dense[LINEAR], candidates.numbers)
         of_all = self._scratch.matrix("shared", 1, shared * dim).reshape(-1)
-        x = self._packed.inputs(n, vectors + self._layout.dense_width)
+        x = self._packed.input_buffer(n, vectors + self._layout.dense_width)
         self._embedding.add_candidates(candidates, logits, of_all, x)
         x[:n, vectors:] = candidates.numbers
-        self._packed.add(of_all, x, self._lines_of(candidates.order), candidates.dense, logits)
+        self._packed.add(of_all, x, self._weight_rows(candidates.order), candidates.dense, logits)
         return logits
 
-    def _lines_of(self, order: I64) -> I64:
+    def _weight_rows(self, order: I64) -> I64:
         key = order.tobytes()
-        found = self._lines.get(key)
+        found = self._input_mappings.get(key)
         if found is None:
-            if len(self._lines) >= _MOST_ORDERS:
-                self._lines.clear()
+            if len(self._input_mappings) >= _MOST_ORDERS:
+                self._input_mappings.clear()
             vectors = (order[:, None] * self._dim + np.arange(self._dim)).reshape(-1)
             numbers = len(vectors) + np.arange(self._layout.dense_width)
-            found = self._lines[key] = self._packed.lines(np.concatenate([vectors, numbers]))
+            found = self._input_mappings[key] = self._packed.weight_rows(
+                np.concatenate([vectors, numbers])
+            )
         return found
 
-    def graph(self, given: GraphInputs) -> Value:
-        rows = given.stacked(self._layout)
-        top = self._mlp.graph(given.beside(rows.columns(1, self.row_width)), given.dense)
-        return machine_graph(given, rows, self._dim) + top @ given.dense[_OUT][:, None]
+    def to_onnx(self, given: GraphInputs) -> Value:
+        rows = given.stack_fields(self._layout)
+        top = self._mlp.to_onnx(
+            given.concat_with_dense(rows.columns(1, self.row_width)), given.dense
+        )
+        return fm_onnx_logits(given, rows, self._dim) + top @ given.dense[_OUT][:, None]
 
     def backward(self, dlogits: F32) -> Gradients:
         inputs, (columns, x, sums, h) = self._pending.take()
@@ -145,8 +149,8 @@ class DeepFmModel(ModelOptions):
     has_heads = True
     pools = True
 
-    dim: int = dim_key()
-    hidden: Widths = hidden_key()
+    dim: int = dim_field()
+    hidden: Widths = hidden_field()
     experts: int | None = key(
         "Number of expert MLPs that each label mixes with its own gate (MMoE), for jobs with several "
         "`labels`. If null, all labels share one MLP.",
@@ -155,15 +159,15 @@ class DeepFmModel(ModelOptions):
         le=64,
         default=None,
     )
-    kind: Literal["deepfm"] = kind_key()
+    kind: Literal["deepfm"] = kind_field()
 
-    def identity(self) -> dict[str, Any]:
-        settings = ModelOptions.identity(self)
+    def identity_settings(self) -> dict[str, Any]:
+        settings = ModelOptions.identity_settings(self)
         if self.experts is None:  # keeps the fingerprint of stores that predate this option
             del settings["experts"]
         return settings
 
-    def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+    def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         if heads:
             from trilith.model.models.multi_head import MultiHeadDeepFm
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from trilith.model.batch import Gradients, Inputs, Lookup
 from trilith.model.features import FidField
-from trilith.model.model import DenseShape, Layered, LayeredModel
+from trilith.model.model import DenseShape, LayeredModel, LayeredOutputs
 from trilith.model.models.attention import AttentionPooling
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.scratch import SavedForward
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _TABLE = "@derived"
 
 
-class Derivation(Protocol):
+class DerivedFieldLayer(Protocol):
     """A layer that computes the per-example embedding of the derived field `name`."""
 
     name: str
@@ -42,7 +42,7 @@ class Derivation(Protocol):
     def backward(self, inputs: Inputs, drows: F32, tables: Mapping[str, F32]) -> dict[str, F32]:
         """Return the layer's summed weight gradients, and add the embedding gradients to `tables`."""
 
-    def graph(self, given: GraphInputs) -> Value:
+    def to_onnx(self, given: GraphInputs) -> Value:
         """Add the layer to an ONNX graph and return its embeddings, [n, dim]."""
 
 
@@ -50,8 +50,8 @@ class Projection:
     """A linear projection of a vector feature, which gives even never-seen items a useful embedding."""
 
     def __init__(self, feature: str, columns: slice, width: int, lead: int) -> None:
-        self.name = _projected(feature)
-        self._variable = projection_of(feature)
+        self.name = _projected_field_name(feature)
+        self._variable = projection_variable_name(feature)
         self._columns, self._dim, self._lead = columns, width - lead, lead
 
     def dense_shapes(self) -> dict[str, DenseShape]:
@@ -66,17 +66,17 @@ class Projection:
         del tables
         return {self._variable: inputs.batch.dense[:, self._columns].T @ drows[:, self._lead :]}
 
-    def graph(self, given: GraphInputs) -> Value:
+    def to_onnx(self, given: GraphInputs) -> Value:
         own = given.numbers.columns(self._columns.start, self._columns.stop)
         return own @ given.dense[self._variable]
 
 
-def projection_of(feature: str) -> str:
+def projection_variable_name(feature: str) -> str:
     """Return the name of the dense variable (float32[size, dim]) that projects a vector feature."""
     return f"{feature}.projection"
 
 
-def _projected(feature: str) -> str:
+def _projected_field_name(feature: str) -> str:
     return f"projected\t{feature}"
 
 
@@ -84,12 +84,12 @@ class DerivedModel:
     """A model wrapper that adds attention-pooled histories and projected vectors as embedding fields."""
 
     def __init__(self, layout: FeatureLayout, build: Callable[[FeatureLayout], Model]) -> None:
-        fields = [FidField(f.name, 0, _TABLE) if f.is_attended else f for f in layout.fields]
-        fields += [FidField(_projected(name), 0, _TABLE) for name in layout.vectors]
+        fields = [FidField(f.name, 0, _TABLE) if f.uses_attention else f for f in layout.fields]
+        fields += [FidField(_projected_field_name(name), 0, _TABLE) for name in layout.vectors]
         self.inner = build(replace(layout, fields=tuple(fields)))
         shape = self.row_width, self.leading_zeros
-        self._derivations: list[Derivation] = [
-            *(AttentionPooling(field, *shape) for field in layout.fields if field.is_attended),
+        self._derivations: list[DerivedFieldLayer] = [
+            *(AttentionPooling(field, *shape) for field in layout.fields if field.uses_attention),
             *(Projection(name, layout.spans[name], *shape) for name in layout.vectors),
         ]
         self._pending: SavedForward[None] = SavedForward()
@@ -110,21 +110,21 @@ class DerivedModel:
 
     def forward(self, inputs: Inputs) -> F32:
         self._pending.put(inputs, None)
-        return self.inner.forward(self._derived(inputs))
+        return self.inner.forward(self._add_derived_embeddings(inputs))
 
     def backward(self, dlogits: F32) -> Gradients:
         inputs, _ = self._pending.take()
-        return self._passed_on(inputs, self.inner.backward(dlogits))
+        return self._backpropagate_derived(inputs, self.inner.backward(dlogits))
 
-    def graph(self, given: GraphInputs) -> Value:
+    def to_onnx(self, given: GraphInputs) -> Value:
         lead = np.array([0, self.leading_zeros, 0, 0])
         rows = {
-            derivation.name: derivation.graph(given).then("Pad", lead)
+            derivation.name: derivation.to_onnx(given).apply("Pad", lead)
             for derivation in self._derivations
         }
-        return given._replace(rows={**given.rows, **rows}).through(self.inner)
+        return given._replace(rows={**given.rows, **rows}).apply_model(self.inner)
 
-    def _derived(self, inputs: Inputs) -> Inputs:
+    def _add_derived_embeddings(self, inputs: Inputs) -> Inputs:
         """Return the inputs with an extra table that holds the attention-pooled and projected embeddings."""
         names, n = [derivation.name for derivation in self._derivations], inputs.batch.size
         rows = np.zeros((len(names), n, self.row_width), np.float32)
@@ -141,7 +141,7 @@ class DerivedModel:
             inputs.products,
         )
 
-    def _passed_on(self, inputs: Inputs, found: Gradients) -> Gradients:
+    def _backpropagate_derived(self, inputs: Inputs, found: Gradients) -> Gradients:
         """Backpropagate the gradients of derived rows to the variables and rows they were computed from."""
         tables, dense, n = dict(found.rows), dict(found.dense), inputs.batch.size
         drows = tables.pop(_TABLE).reshape(len(self._derivations), n, self.row_width)
@@ -161,15 +161,17 @@ class DerivedLayers(DerivedModel):
         super().__init__(layout, build)
         self._layered = self.inner if isinstance(self.inner, LayeredModel) else None
         self._dim = self.row_width - 1
-        plain = tuple(field for field in layout.fields if not field.is_attended)
+        plain = tuple(field for field in layout.fields if not field.uses_attention)
         self._plain = Embedding(replace(layout, fields=plain), self._dim, lead=True)
         self._all_at_once = np.zeros(len(plain), np.int64)
-        self._paired: SavedForward[tuple[F32, F32]] = SavedForward()
+        self._saved_pairs: SavedForward[tuple[F32, F32]] = SavedForward()
 
-    def forward_layered(self, inputs: Inputs) -> Layered:
-        inputs, n = self._derived(inputs), inputs.batch.size
+    def forward_layered(self, inputs: Inputs) -> LayeredOutputs:
+        inputs, n = self._add_derived_embeddings(inputs), inputs.batch.size
         if self._layered is None:
-            found = Layered(self.inner.forward(inputs), np.zeros(n, np.float32), inputs.batch.dense)
+            found = LayeredOutputs(
+                self.inner.forward(inputs), np.zeros(n, np.float32), inputs.batch.dense
+            )
         else:
             found = self._layered.forward_layered(inputs)
         plain = np.empty((n, self._plain.width), np.float32)
@@ -179,16 +181,16 @@ class DerivedLayers(DerivedModel):
         derived = vectors.sum(axis=0)
         beside = derived - vectors
         pairs = np.einsum("fnd,fnd->n", vectors, others + np.float32(0.5) * beside)
-        self._paired.put(inputs, (derived, others + beside))
+        self._saved_pairs.put(inputs, (derived, others + beside))
         return found._replace(layers=found.layers + pairs)
 
     def backward_layers(self, dlogits: F32) -> Gradients:
-        inputs, (derived, partners) = self._paired.take()
+        inputs, (derived, partners) = self._saved_pairs.take()
         by = dlogits[:, None]
         rows = self._plain.backward(inputs, np.zeros_like(dlogits), by * derived, self._all_at_once)
         rows[_TABLE][:, 1:] = (by * partners).reshape(-1, self._dim)
         if self._layered is None:
-            return self._passed_on(inputs, Gradients(rows, {}))
+            return self._backpropagate_derived(inputs, Gradients(rows, {}))
         found = self._layered.backward_layers(dlogits)
         rows = {table: own + found.rows[table] for table, own in rows.items()}
-        return self._passed_on(inputs, Gradients(rows, found.dense))
+        return self._backpropagate_derived(inputs, Gradients(rows, found.dense))

@@ -28,9 +28,9 @@ class Embedding:
         # The number of output columns that forward() fills.
         self.width = len(layout.fields) * dim
         self._columns = np.arange(len(layout.fields), dtype=np.int64) * dim
-        self._pooled = [(f, field) for f, field in enumerate(layout.fields) if field.pooling]
+        self._pooled_fields = [(f, field) for f, field in enumerate(layout.fields) if field.pooling]
         # The single-valued fields of a table go through the kernels together.
-        self._single: dict[str, tuple[tuple[str, ...], I64]] = {}
+        self._single_fields: dict[str, tuple[tuple[str, ...], I64]] = {}
         for table in layout.tables:
             fields = enumerate(layout.fields)
             own = [
@@ -40,19 +40,19 @@ class Embedding:
             ]
             if own:
                 names, numbers = zip(*own, strict=True)
-                self._single[table] = names, np.array(numbers, np.int64)
+                self._single_fields[table] = names, np.array(numbers, np.int64)
 
     def forward(self, inputs: Inputs, linear: F32, x: F32) -> None:
         """Add the fields' weights to `linear` (float32[n]), and write their embeddings to x[:, :width]."""
         rows = {table: for_kernel(found).reshape(-1) for table, found in inputs.rows.items()}
         width, lead, out = self.row_width, self._lead, x.reshape(-1)
         columns = self._columns
-        for table, (names, fields) in self._single.items():
-            inverse = inputs.lookups[table].places(names)
+        for table, (names, fields) in self._single_fields.items():
+            inverse = inputs.lookups[table].inverse_index(names)
             gather(rows[table], width, lead, inverse, columns[fields], linear, out)
-        for f, field in self._pooled:
+        for f, field in self._pooled_fields:
             inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets = offsets_of(inputs, field.name)
+            offsets = field_offsets(inputs, field.name)
             mean = field.pooling == "mean"
             gather_pooled(
                 rows[field.table], width, lead, inverse, offsets, mean, columns[f], linear, out
@@ -78,13 +78,13 @@ class Embedding:
         width, lead, dvectors = self.row_width, self._lead, for_kernel(dx).reshape(-1)
         columns = self._columns if columns is None else columns
         times = np.float32(scale)
-        for table, (names, fields) in self._single.items():
-            inverse = inputs.lookups[table].places(names)
+        for table, (names, fields) in self._single_fields.items():
+            inverse = inputs.lookups[table].inverse_index(names)
             out = grads[table].reshape(-1)
             scatter(dlinear, dvectors, times, columns[fields], inverse, width, lead, out)
-        for f, field in self._pooled:
+        for f, field in self._pooled_fields:
             inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets = offsets_of(inputs, field.name)
+            offsets = field_offsets(inputs, field.name)
             mean = field.pooling == "mean"
             out = grads[field.table].reshape(-1)
             scatter_pooled(
@@ -93,7 +93,7 @@ class Embedding:
         return grads
 
 
-def offsets_of(inputs: Inputs, name: str) -> I64:
+def field_offsets(inputs: Inputs, name: str) -> I64:
     """Return the offsets of each example's feature IDs, even if the column has exactly one per example."""
     offsets = inputs.batch.columns[name].offsets
     if offsets is None:

@@ -8,9 +8,9 @@ import numpy as np
 
 from trilith.base.section import section
 from trilith.model.batch import Gradients
-from trilith.model.graph import pairs_of
+from trilith.model.graph import pairwise_products
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
-from trilith.model.models.options import ModelOptions, dim_key, kind_key
+from trilith.model.models.options import ModelOptions, dim_field, kind_field
 from trilith.model.models.pairs import PairEmbedding
 from trilith.model.models.scratch import SavedForward, Scratch
 
@@ -62,8 +62,8 @@ class FactorisationMachine:
         self._embedding.add_candidates(candidates, logits, nowhere.reshape(-1), nowhere)
         return logits
 
-    def graph(self, given: GraphInputs) -> Value:
-        return machine_graph(given, given.stacked(self._layout), self._dim)
+    def to_onnx(self, given: GraphInputs) -> Value:
+        return fm_onnx_logits(given, given.stack_fields(self._layout), self._dim)
 
     def backward(self, dlogits: F32) -> Gradients:
         inputs, (x, sums) = self._pending.take()
@@ -73,10 +73,10 @@ class FactorisationMachine:
         return Gradients(rows, {LINEAR: linear_gradient(dlogits, inputs.batch.dense)})
 
 
-def machine_graph(given: GraphInputs, rows: Value, dim: int) -> Value:
+def fm_onnx_logits(given: GraphInputs, rows: Value, dim: int) -> Value:
     """Return a factorization machine's ONNX logits [n, 1] for rows [n, fields, 1 + dim]."""
-    pairs = pairs_of(rows.columns(1, 1 + dim)).sum(1, keepdims=True)
-    return given.linear(LINEAR) + rows.columns(0, 1).sum(1) + pairs
+    pairs = pairwise_products(rows.columns(1, 1 + dim)).sum(1, keepdims=True)
+    return given.linear_term(LINEAR) + rows.columns(0, 1).sum(1) + pairs
 
 
 @section
@@ -86,9 +86,9 @@ class FmModel(ModelOptions):
     by_example = True
     pools = True
 
-    dim: int = dim_key()
-    kind: Literal["fm"] = kind_key()
+    dim: int = dim_field()
+    kind: Literal["fm"] = kind_field()
 
-    def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+    def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads
         return FactorisationMachine(layout, self.dim)

@@ -10,10 +10,10 @@ from trilith.base.arrays import for_kernel
 from trilith.base.jit.decorators import BRIEF
 from trilith.base.section import section
 from trilith.model.batch import Gradients
-from trilith.model.kernels.candidates import add_weights, add_weights_of_few
+from trilith.model.kernels.candidates import add_weights, add_weights_small
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
-from trilith.model.models.options import ModelOptions, kind_key
+from trilith.model.models.options import ModelOptions, kind_field
 from trilith.model.models.scratch import SavedForward
 
 if TYPE_CHECKING:
@@ -53,12 +53,12 @@ class LogisticRegression:
     def forward_candidates(self, candidates: Candidates) -> F32:
         logits = linear_logits(candidates.dense[LINEAR], candidates.numbers)
         rows = for_kernel(candidates.rows).reshape(-1)
-        add = add_weights_of_few if len(candidates.places) <= BRIEF else add_weights
+        add = add_weights_small if len(candidates.places) <= BRIEF else add_weights
         add(rows, candidates.places, candidates.shared, logits)
         return logits
 
-    def graph(self, given: GraphInputs) -> Value:
-        return sum(given.rows.values(), given.linear(LINEAR))
+    def to_onnx(self, given: GraphInputs) -> Value:
+        return sum(given.rows.values(), given.linear_term(LINEAR))
 
     def backward(self, dlogits: F32) -> Gradients:
         inputs, _ = self._pending.take()
@@ -74,8 +74,8 @@ class LogisticModel(ModelOptions):
     is_linear = True
     needs_ids = False
 
-    kind: Literal["logistic"] = kind_key()
+    kind: Literal["logistic"] = kind_field()
 
-    def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+    def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads
         return LogisticRegression(layout)

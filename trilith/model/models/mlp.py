@@ -9,12 +9,12 @@ import numpy as np
 
 from trilith.base.arrays import for_kernel
 from trilith.model.kernels.layers import bias_relu, relu_gradient
-from trilith.model.kernels.shares import add_shares, sum_shares
+from trilith.model.kernels.shares import sum_field_vectors, sum_field_vectors_gradient
 from trilith.model.kernels.sparse_product import BLOCK, sparse_backward
 from trilith.model.kernels.tile import WIDE
 from trilith.model.model import DenseShape
 from trilith.model.models.packed_mlp import PackedMlp
-from trilith.model.models.scratch import aligned
+from trilith.model.models.scratch import aligned_empty
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Inputs
     from trilith.model.graph import Value
     from trilith.model.models.scratch import Scratch
-    from trilith.model.products import Products
+    from trilith.model.products import LayerProducts
     from trilith.ps.dense.spec import Parts
 
 # Skipping inactive units beats BLAS up to this share of active ones, if a batch pays for transposing the weights.
@@ -34,20 +34,20 @@ _SAMPLED_EXAMPLES = 16
 class Product(Protocol):
     """An interface for a layer's matrix multiplication and its gradient."""
 
-    def forward(self, x: F32, weight: F32, out: F32, products: Products) -> None:
+    def forward(self, x: F32, weight: F32, out: F32, products: LayerProducts) -> None:
         """Compute out = x @ weight, with shapes [n, width] = [n, D] @ [D, width]."""
         ...
 
-    def backward(self, x: F32, weight: F32, dout: F32, dx: F32, products: Products) -> F32:
+    def backward(self, x: F32, weight: F32, dout: F32, dx: F32, products: LayerProducts) -> F32:
         """Return the weight gradient, summed over examples, and write the input gradient to `dx`."""
         ...
 
 
 class MatrixProduct:
-    def forward(self, x: F32, weight: F32, out: F32, products: Products) -> None:
-        products.output(x, weight, out)
+    def forward(self, x: F32, weight: F32, out: F32, products: LayerProducts) -> None:
+        products.forward(x, weight, out)
 
-    def backward(self, x: F32, weight: F32, dout: F32, dx: F32, products: Products) -> F32:
+    def backward(self, x: F32, weight: F32, dout: F32, dx: F32, products: LayerProducts) -> F32:
         if len(x) >= _LEAST_EXAMPLES and x.shape[1] % WIDE == 0:
             sample = dout[:: len(x) // _SAMPLED_EXAMPLES]
             if np.count_nonzero(sample != 0) <= _MOST_ACTIVE * products.cost * sample.size:
@@ -58,7 +58,7 @@ class MatrixProduct:
 
 def _sparse_backward(x: F32, weight: F32, dout: F32, dx: F32) -> F32:
     units = weight.shape[1]
-    by_unit, dweight = aligned(2 * weight.size).reshape(2, units, -1)
+    by_unit, dweight = aligned_empty(2 * weight.size).reshape(2, units, -1)
     by_unit[:], dweight[:] = weight.T, 0
     size = units * (BLOCK + 1)
     scratch = np.zeros(units, np.int64), np.empty(size, np.float32), np.empty(size, np.int64)
@@ -69,7 +69,7 @@ def _sparse_backward(x: F32, weight: F32, dout: F32, dx: F32) -> F32:
 
 def warm_up_layers() -> None:
     """Compile the kernels for sparse gradients and repeated IDs, which a warm-up batch is too small to reach."""
-    for kernel in (add_shares, sum_shares):
+    for kernel in (sum_field_vectors, sum_field_vectors_gradient):
         kernel(np.zeros(1, np.float32), np.zeros(1, np.int64), 1, np.zeros(1, np.float32))
     _sparse_backward(*np.zeros((4, WIDE, WIDE), np.float32))
 
@@ -105,28 +105,30 @@ class Mlp:
         shapes: dict[str, DenseShape] = {}
         for i, (width, out) in enumerate(zip(self._widths, self._widths[1:], strict=False)):
             parts = (self._parts, None) if i == 0 else ()
-            shapes[self._weight(i)] = DenseShape((width, out), math.sqrt(2.0 / width), parts)
-            shapes[self._bias(i)] = DenseShape((out,))
+            shapes[self._weight_name(i)] = DenseShape((width, out), math.sqrt(2.0 / width), parts)
+            shapes[self._bias_name(i)] = DenseShape((out,))
         return shapes
 
     def forward(self, x: F32, inputs: Inputs) -> F32:
         """Return the output (float32[n, out_width]) in scratch memory. x must not change before backward()."""
         self._outputs, dense = [x], inputs.dense
         for i in range(len(self._widths) - 1):
-            h = self._scratch.matrix(self._weight(i), len(x), self._widths[i + 1])
-            self._layers[i].forward(self._outputs[-1], dense[self._weight(i)], h, inputs.products)
-            bias_relu(h, for_kernel(dense[self._bias(i)]))
+            h = self._scratch.matrix(self._weight_name(i), len(x), self._widths[i + 1])
+            self._layers[i].forward(
+                self._outputs[-1], dense[self._weight_name(i)], h, inputs.products
+            )
+            bias_relu(h, for_kernel(dense[self._bias_name(i)]))
             self._outputs.append(h)
         return self._outputs[-1]
 
-    def graph(self, x: Value, dense: Mapping[str, F32]) -> Value:
+    def to_onnx(self, x: Value, dense: Mapping[str, F32]) -> Value:
         for i in range(len(self._widths) - 1):
-            x = (x @ dense[self._weight(i)] + dense[self._bias(i)]).then("Relu")
+            x = (x @ dense[self._weight_name(i)] + dense[self._bias_name(i)]).apply("Relu")
         return x
 
-    def packed(self, out: str) -> PackedMlp:
+    def to_packed(self, out: str) -> PackedMlp:
         """Return an inference-only version of this MLP. `out` names the output layer's weight variable."""
-        layers = [(self._weight(i), self._bias(i)) for i in range(len(self._widths) - 1)]
+        layers = [(self._weight_name(i), self._bias_name(i)) for i in range(len(self._widths) - 1)]
         return PackedMlp(layers, self._widths, out)
 
     def backward(self, dh: F32, inputs: Inputs, grads: dict[str, F32]) -> F32:
@@ -135,17 +137,21 @@ class Mlp:
         dh: float32[n, out_width], the gradient of the output. It is overwritten.
         """
         for i in reversed(range(len(self._widths) - 1)):
-            layer, weight, below = self._layers[i], inputs.dense[self._weight(i)], self._outputs[i]
+            layer, weight, below = (
+                self._layers[i],
+                inputs.dense[self._weight_name(i)],
+                self._outputs[i],
+            )
             dbias = np.empty(weight.shape[1], np.float32)
             relu_gradient(self._outputs[i + 1], dh, dbias)
             dbelow = self._scratch.matrix(f"{self._name}.{i}.dx", *below.shape)
-            grads[self._weight(i)] = layer.backward(below, weight, dh, dbelow, inputs.products)
-            grads[self._bias(i)] = dbias
+            grads[self._weight_name(i)] = layer.backward(below, weight, dh, dbelow, inputs.products)
+            grads[self._bias_name(i)] = dbias
             dh = dbelow
         return dh
 
-    def _weight(self, i: int) -> str:
+    def _weight_name(self, i: int) -> str:
         return f"{self._name}.{i}.weight"
 
-    def _bias(self, i: int) -> str:
+    def _bias_name(self, i: int) -> str:
         return f"{self._name}.{i}.bias"

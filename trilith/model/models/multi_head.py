@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.batch import Gradients
-from trilith.model.graph import joined, pairs_of
+from trilith.model.graph import concat_tensors, pairwise_products
 from trilith.model.model import DenseShape
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
@@ -52,7 +52,7 @@ class MultiHeadDeepFm:
         self._scratch = Scratch()
         self._has_gates = experts is not None
         names = ["mlp"] if experts is None else [f"expert.{number}" for number in range(experts)]
-        parts = layout.parts(dim)
+        parts = layout.input_widths(dim)
         self._mlps = [Mlp(name, parts, hidden, self._scratch) for name in names]
         self._parts = parts
         self._pending: SavedForward[tuple[F32, F32, F32, list[F32], list[F32]]] = SavedForward()
@@ -100,21 +100,21 @@ class MultiHeadDeepFm:
         self._pending.put(inputs, (x, sums, pairs, bottoms, gates))
         return logits
 
-    def graph(self, given: GraphInputs) -> Value:
-        rows, dense = given.stacked(self._layout), given.dense
+    def to_onnx(self, given: GraphInputs) -> Value:
+        rows, dense = given.stack_fields(self._layout), given.dense
         vectors = rows.columns(len(self._heads), self.row_width)
-        x, pairs = given.beside(vectors), pairs_of(vectors)
-        bottoms = [mlp.graph(x, dense) for mlp in self._mlps]
+        x, pairs = given.concat_with_dense(vectors), pairwise_products(vectors)
+        bottoms = [mlp.to_onnx(x, dense) for mlp in self._mlps]
         logits = []
         for head in self._heads:
-            scores = joined([bottom @ dense[f"{head}.out"][:, None] for bottom in bottoms])
+            scores = concat_tensors([bottom @ dense[f"{head}.out"][:, None] for bottom in bottoms])
             if self._has_gates:
-                scores = (scores * (x @ dense[f"{head}.gate"]).then("Softmax")).sum(
+                scores = (scores * (x @ dense[f"{head}.gate"]).apply("Softmax")).sum(
                     1, keepdims=True
                 )
             paired = pairs @ (1 + dense[f"{head}.pairs"][:, None])
-            logits.append(given.linear(f"{head}.{LINEAR}") + paired + scores)
-        return joined(logits) + rows.columns(0, len(self._heads)).sum(1)
+            logits.append(given.linear_term(f"{head}.{LINEAR}") + paired + scores)
+        return concat_tensors(logits) + rows.columns(0, len(self._heads)).sum(1)
 
     def backward(self, dlogits: F32) -> Gradients:
         """Return the gradients of the last forward pass, given dlogits (float32[size, heads])."""

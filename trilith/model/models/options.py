@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import field
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, get_args, get_type_hints
 
-from trilith.base.section import as_written, bounded, key
+from trilith.base.section import bounded, key, section_to_dict
 from trilith.model.errors import ModelOptionsError
 
 if TYPE_CHECKING:
@@ -21,12 +21,12 @@ Width = Annotated[int, bounded(ge=1, le=65_536)]
 Widths = tuple[Width, ...]
 
 
-def dim_key() -> Any:
+def dim_field() -> Any:
     """Return the job-file key `dim`, which several model kinds share."""
     return key("Size of each ID's embedding vector.", 8, ge=1, le=4_096, default=16)
 
 
-def hidden_key() -> Any:
+def hidden_field() -> Any:
     """Return the job-file key `hidden`, which several model kinds share."""
     return key(
         "Widths of the MLP's layers, first to last.",
@@ -37,7 +37,7 @@ def hidden_key() -> Any:
     )
 
 
-def kind_key() -> Any:
+def kind_field() -> Any:
     """Return the `kind` field, which the job-file reference describes with the class docstring."""
     return field(kw_only=True, metadata={"title": "Kind"})
 
@@ -74,7 +74,7 @@ class ModelOptions:
             raise NotImplementedError
 
     @classmethod
-    def name(cls) -> str:
+    def kind_name(cls) -> str:
         """Return the name that selects this class as `kind` in a job file."""
         [name] = get_args(get_type_hints(cls)["kind"])
         return str(name)
@@ -91,25 +91,25 @@ class ModelOptions:
             )
         if self.needs_ids and not layout.fields:
             raise ModelOptionsError(self.kind, ["this kind needs at least one categorical feature"])
-        if self.pools and layout.has_derived:
+        if self.pools and layout.has_derived_fields:
             from trilith.model.models.derived import DerivedLayers, DerivedModel
 
             derived = DerivedLayers if self.by_example and not heads else DerivedModel
-            return derived(layout, lambda within: self._built(within, heads))
+            return derived(layout, lambda within: self._build_model(within, heads))
         for member in layout.fields:
-            if member.is_attended:
+            if member.uses_attention:
                 problem = (
                     f"{member.name} uses pooling: attention, which only fm, deepfm and dcn support"
                 )
                 raise ModelOptionsError(self.kind, [problem])
-        return self._built(layout, heads)
+        return self._build_model(layout, heads)
 
     @property
-    def loads(self) -> tuple[str, ...]:
+    def dependencies(self) -> tuple[str, ...]:
         """The names of any external code that this kind of model loads and runs."""
         return ()
 
-    def in_job(self, folder: Path, seed: int) -> Self:
+    def with_job_settings(self, folder: Path, seed: int) -> Self:
         """Return a copy of the options with the job's seed and the directory of user-defined model code."""
         del folder, seed
         return self
@@ -118,10 +118,10 @@ class ModelOptions:
         """Return the widths of the tables whose rows differ from the model's `row_width`."""
         return {}
 
-    def identity(self) -> dict[str, Any]:
+    def identity_settings(self) -> dict[str, Any]:
         """Return the settings that the trained weights depend on, for the model's fingerprint."""
-        return dict(as_written(self))
+        return dict(section_to_dict(self))
 
-    def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+    def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         """Create the model. `heads` is empty unless the kind supports several labels."""
         raise NotImplementedError

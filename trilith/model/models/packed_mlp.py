@@ -9,7 +9,7 @@ import numpy as np
 
 from trilith.model.kernels.mlp import AT_ONCE, add_mlp
 from trilith.model.kernels.tile import COLUMNS, ROWS
-from trilith.model.models.scratch import Scratch, aligned
+from trilith.model.models.scratch import Scratch, aligned_empty
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
 
 
-def rounded_up(size: int, to: int) -> int:
+def round_up(size: int, to: int) -> int:
     return -(-size // to) * to
 
 
@@ -30,18 +30,18 @@ class PackedMlp:
         widths: The input width, followed by each layer's width.
         """
         self._names = [name for layer in layers for name in layer] + [out]
-        hidden = [rounded_up(width, COLUMNS) for width in widths[1:]]
+        hidden = [round_up(width, COLUMNS) for width in widths[1:]]
         self._widths = np.array([widths[0], *hidden], np.int64)
         self._widest = max(hidden)
         self._scratch = Scratch()
         self._variables: list[F32] = []
         self._packed: F32 = np.empty(0, np.float32)
 
-    def inputs(self, size: int, width: int) -> F32:
+    def input_buffer(self, size: int, width: int) -> F32:
         """Return an uninitialized float32[>= size, width] buffer for the per-candidate inputs."""
-        return self._scratch.matrix("x", rounded_up(size, ROWS), width)
+        return self._scratch.matrix("x", round_up(size, ROWS), width)
 
-    def lines(self, order: I64) -> I64:
+    def weight_rows(self, order: I64) -> I64:
         """Return the first layer's weight row for each input, given the order in which the inputs are passed."""
         return np.concatenate([order, np.arange(self._widest)])
 
@@ -53,7 +53,7 @@ class PackedMlp:
         ):
             # Dense variables are replaced, never modified in place.
             self._variables = []  # in case packing is interrupted
-            self._pack(variables)
+            self._pack_weights(variables)
             self._variables = variables
         add_mlp(
             shared,
@@ -66,12 +66,14 @@ class PackedMlp:
             logits,
         )
 
-    def _pack(self, variables: Sequence[F32]) -> None:
+    def _pack_weights(self, variables: Sequence[F32]) -> None:
         """Pack the weights for add_mlp(). This runs during a request, so it reuses the same buffer."""
         widths: list[int] = self._widths.tolist()
         pairs = list(pairwise(widths))
         if not len(self._packed):
-            self._packed = aligned(sum((depth + 1) * width for depth, width in pairs) + widths[-1])
+            self._packed = aligned_empty(
+                sum((depth + 1) * width for depth, width in pairs) + widths[-1]
+            )
             self._packed[:] = 0
         packed, at = self._packed, 0
         for (depth, width), weight, bias in zip(

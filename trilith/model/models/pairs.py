@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.base.arrays import for_kernel
 from trilith.base.jit.decorators import BRIEF
-from trilith.model.kernels.candidates import add_pairs, add_pairs_of_few
+from trilith.model.kernels.candidates import add_pairs, add_pairs_small
 from trilith.model.kernels.embedding import gather_pooled, scatter_pooled
 from trilith.model.kernels.interaction import (
     add_pooled,
@@ -17,7 +17,7 @@ from trilith.model.kernels.interaction import (
     pooled_gradient,
     scatter_pairs,
 )
-from trilith.model.models.embedding import Embedding, offsets_of
+from trilith.model.models.embedding import Embedding, field_offsets
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
@@ -41,15 +41,18 @@ class PairEmbedding(Embedding):
         dim, flat = self._dim, x.reshape(-1)
         sums = np.zeros((inputs.batch.size, dim), np.float32)
         flat_sums = sums.reshape(-1)
-        for table, (names, fields) in self._single.items():
-            rows, places = for_kernel(inputs.rows[table]), inputs.lookups[table].places(names)
+        for table, (names, fields) in self._single_fields.items():
+            rows, places = (
+                for_kernel(inputs.rows[table]),
+                inputs.lookups[table].inverse_index(names),
+            )
             own = np.empty(len(rows), np.float32)
             chosen = columns[fields]
             gather_pairs(rows.reshape(-1), dim, places, chosen, own, logits, flat_sums, flat)
-        for f, field in self._pooled:
+        for f, field in self._pooled_fields:
             rows = for_kernel(inputs.rows[field.table]).reshape(-1)
             inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets, mean = offsets_of(inputs, field.name), field.pooling == "mean"
+            offsets, mean = field_offsets(inputs, field.name), field.pooling == "mean"
             gather_pooled(rows, 1 + dim, 1, inverse, offsets, mean, columns[f], logits, flat)
             add_pooled(flat, columns[f], dim, logits, flat_sums)
         add_squares(flat_sums, dim, logits)
@@ -62,7 +65,7 @@ class PairEmbedding(Embedding):
         the start of each row of `x` (float32[>= n, E]). If x has no columns, none are written.
         """
         rows = for_kernel(candidates.rows)
-        add = add_pairs_of_few if len(candidates.places) <= BRIEF else add_pairs
+        add = add_pairs_small if len(candidates.places) <= BRIEF else add_pairs
         add(
             rows.reshape(-1),
             self._dim,
@@ -99,15 +102,18 @@ class PairEmbedding(Embedding):
             table: np.zeros((len(lookup.fids), 1 + dim), np.float32)
             for table, lookup in inputs.lookups.items()
         }
-        for table, (names, fields) in self._single.items():
-            rows, places = for_kernel(inputs.rows[table]), inputs.lookups[table].places(names)
+        for table, (names, fields) in self._single_fields.items():
+            rows, places = (
+                for_kernel(inputs.rows[table]),
+                inputs.lookups[table].inverse_index(names),
+            )
             chosen, out = columns[fields], grads[table].reshape(-1)
             scatter_pairs(
                 dlogits, pulls, flat_dx, times, chosen, places, rows.reshape(-1), dim, out
             )
-        for f, field in self._pooled:
+        for f, field in self._pooled_fields:
             inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets, mean = offsets_of(inputs, field.name), field.pooling == "mean"
+            offsets, mean = field_offsets(inputs, field.name), field.pooling == "mean"
             pooled_gradient(dlogits, pulls, flat, columns[f], dim, share, flat_dx)
             out = grads[field.table].reshape(-1)
             scatter_pooled(

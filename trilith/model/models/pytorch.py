@@ -18,9 +18,9 @@ from trilith.model.batch import Gradients
 from trilith.model.kernels.embedding import scatter
 from trilith.model.model import BUFFER, DenseShape
 from trilith.model.models.embedding import Embedding
-from trilith.model.models.options import ModelOptions, dim_key, kind_key
+from trilith.model.models.options import ModelOptions, dim_field, kind_field
 from trilith.model.models.scratch import SavedForward, Scratch
-from trilith.model.models.torch_module import ModuleSpec, import_torch, saved_buffers, seeded
+from trilith.model.models.torch_module import ModuleSpec, import_torch, saved_buffers, seeded_rng
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
@@ -48,28 +48,30 @@ class ModuleModel:
 
     def __init__(self, spec: ModuleSpec, options: PyTorchModel, *, has_heads: bool) -> None:
         """Create and check the module. Raises ModelOptionsError or MissingExtraError."""
-        from trilith.model.models.torch_checks import checked_spec
+        from trilith.model.models.torch_checks import validate_spec
 
         self._options, self._has_heads = options, has_heads
         self._torch = import_torch()
-        self._use_threads(1)
-        self._spec = checked_spec(spec)
-        self._module = self._spec.make()
+        self._set_thread_count(1)
+        self._spec = validate_spec(spec)
+        self._module = self._spec.create_module()
         self._parameters = {
             f"module.{name}": parameter for name, parameter in self._module.named_parameters()
         }
         self._initial = {
-            name: _array(parameter).copy() for name, parameter in self._parameters.items()
+            name: _to_numpy(parameter).copy() for name, parameter in self._parameters.items()
         }
         self._buffers = {
-            n: _array(buffer).copy() for n, buffer in saved_buffers(self._module).items()
+            n: _to_numpy(buffer).copy() for n, buffer in saved_buffers(self._module).items()
         }
         self._size = sum(array.size for array in self._initial.values())
-        self._processors = available_cpus()
+        self._cpu_count = available_cpus()
         self._device: str | None = None
         self._runtime: Runtime | None = None
         self.row_width, self.leading_zeros = 1 + spec.dim, 1
-        self._embedding = Embedding(replace(spec.layout, fields=spec.ids), spec.dim, lead=True)
+        self._embedding = Embedding(
+            replace(spec.layout, fields=spec.id_fields), spec.dim, lead=True
+        )
         self._scratch = Scratch()
         self._pending: SavedForward[tuple[list[Any], Any]] = SavedForward()
 
@@ -89,16 +91,16 @@ class ModuleModel:
         if self._options.served_by == "onnx":
             from trilith.model.models.torch_onnx import start_runtime
 
-            self._use_threads(1)
+            self._set_thread_count(1)
             start_runtime(self._spec)
 
     def forward(self, inputs: Inputs) -> F32:
         """Return the logits. Any exception from the module is raised as ModelOptionsError."""
-        arrays, state = self._arrays(inputs), self._state(inputs.dense)
+        arrays, state = self._input_arrays(inputs), self._state_arrays(inputs.dense)
         if inputs.batch.labels is not None:
-            logits = self._learning(inputs, arrays, state)
+            logits = self._forward_training(inputs, arrays, state)
         else:
-            logits = self._predicting(arrays, state)
+            logits = self._forward_inference(arrays, state)
         return logits if self._has_heads else logits.reshape(-1)
 
     def backward(self, dlogits: F32) -> Gradients:
@@ -108,113 +110,118 @@ class ModuleModel:
             for n, parameter in self._parameters.items()
             if parameter.requires_grad and parameter.numel()
         }
-        with self._spec.blamed("has no gradient"):
+        with self._spec.translate_errors("has no gradient"):
             found = self._torch.autograd.grad(
                 logits,
                 [*leaves, *moved.values()],
-                self._tensor(dlogits).reshape(logits.shape),
+                self._to_tensor(dlogits).reshape(logits.shape),
                 materialize_grads=True,
             )
-        dids, dlinear, *dhistories = (for_kernel(_array(grad)) for grad in found[: len(leaves)])
+        dids, dlinear, *dhistories = (for_kernel(_to_numpy(grad)) for grad in found[: len(leaves)])
         rows = self._embedding.backward(inputs, dlinear, dids)
-        for field, padded in zip(self._spec.histories, dhistories, strict=True):
+        for field, padded in zip(self._spec.history_fields, dhistories, strict=True):
             places = for_kernel(inputs.lookups[field.table].inverse[field.name])
-            entries, out = padded[_there(inputs, field)].reshape(-1), rows[field.table].reshape(-1)
+            entries, out = (
+                padded[_history_mask(inputs, field)].reshape(-1),
+                rows[field.table].reshape(-1),
+            )
             none, first = np.zeros(len(places), np.float32), np.zeros(1, np.int64)
             scatter(none, entries, np.float32(1), first, places, self.row_width, 1, out)
         mean = np.float32(1 / len(dlogits))
         dense = {
-            name: np.ascontiguousarray(_array(grad.to_dense()) * mean)
+            name: np.ascontiguousarray(_to_numpy(grad.to_dense()) * mean)
             for name, grad in zip(moved, found[len(leaves) :], strict=True)
         }
         for name in self._buffers:
-            now = _array(self._module.get_buffer(name))
-            if not np.array_equal(now, self._buffer(name, inputs.dense)):
+            now = _to_numpy(self._module.get_buffer(name))
+            if not np.array_equal(now, self._buffer_value(name, inputs.dense)):
                 dense[BUFFER + name] = np.append(_REPLACES, now.astype(np.float32))
         return Gradients(rows, dense)
 
-    def graph(self, given: GraphInputs) -> Value:
-        from trilith.model.models.torch_onnx import by_name, exported
+    def to_onnx(self, given: GraphInputs) -> Value:
+        from trilith.model.models.torch_onnx import inputs_by_name, onnx_graph
 
         rows, width = (
-            given.stacked(replace(self._spec.layout, fields=self._spec.ids)),
+            given.stack_fields(replace(self._spec.layout, fields=self._spec.id_fields)),
             self.row_width,
         )
         values = [rows.columns(1, width), rows.columns(0, 1).sum(1).sum(1), given.numbers]
-        for padded in (given.lists[field.name] for field in self._spec.histories):
+        for padded in (given.lists[field.name] for field in self._spec.history_fields):
             values += [padded.rows.columns(1, width), padded.lengths]
-        return rows.graph.inlined(exported(self._spec), by_name(values + self._state(given.dense)))
+        return rows.graph.inline_model(
+            onnx_graph(self._spec), inputs_by_name(values + self._state_arrays(given.dense))
+        )
 
-    def _learning(self, inputs: Inputs, arrays: list[Any], state: list[Any]) -> F32:
+    def _forward_training(self, inputs: Inputs, arrays: list[Any], state: list[Any]) -> F32:
         from trilith.model.models.torch_batch_norm import streaming_batch_norm
 
         batch = inputs.batch
         if self._device is None:
             has_gpu = self._torch.cuda.is_available()
             self._device = self._options.device or ("cuda" if has_gpu else "cpu")
-            with self._spec.blamed(f"cannot be moved to device {self._device}"):
+            with self._spec.translate_errors(f"cannot be moved to device {self._device}"):
                 self._module.to(self._device)
-        worth = min(max(batch.size * self._size // _WORK_OF_A_THREAD, 1), self._processors)
-        self._use_threads(self._options.threads or worth)
+        worth = min(max(batch.size * self._size // _WORK_OF_A_THREAD, 1), self._cpu_count)
+        self._set_thread_count(self._options.threads or worth)
         # A single example has no variance.
-        self._load(state, training=batch.size > 1 or not self._spec.has_own_statistics)
-        tensors = [*map(self._tensor, arrays)]
-        leaves = self._spec.leaves(tensors)
+        self._load_state(state, training=batch.size > 1 or not self._spec.has_own_statistics)
+        tensors = [*map(self._to_tensor, arrays)]
+        leaves = self._spec.enable_gradients(tensors)
         # Seed by stream position, so that a replayed batch gets the same dropout masks.
         place = repr([self._spec.seed, *((int(span.begin), int(span.end)) for span in batch.spans)])
         # The context slows every operation down, and a module without buffers does not need it.
         norms = streaming_batch_norm(batch.size) if self._buffers else nullcontext()
-        with seeded(xxh3_64_intdigest(place.encode())), self._torch.enable_grad(), norms:
+        with seeded_rng(xxh3_64_intdigest(place.encode())), self._torch.enable_grad(), norms:
             logits = self._spec.logits(self._module, tensors)
         self._pending.put(inputs, (leaves, logits))
-        return np.array(_array(logits), order="C")
+        return np.array(_to_numpy(logits), order="C")
 
-    def _predicting(self, arrays: list[Any], state: list[Any]) -> F32:
+    def _forward_inference(self, arrays: list[Any], state: list[Any]) -> F32:
         if not len(arrays[0]):
             return np.empty((0, self._spec.labels), np.float32)
         if self._runtime is None and self._options.served_by == "onnx":
-            from trilith.model.models.torch_onnx import runtime_of
+            from trilith.model.models.torch_onnx import get_runtime
 
-            self._runtime = runtime_of(self._spec)
+            self._runtime = get_runtime(self._spec)
         if self._runtime is not None:
             return np.array(self._runtime(arrays + state))
-        self._use_threads(1)
-        self._load(state, training=False)
+        self._set_thread_count(1)
+        self._load_state(state, training=False)
         with self._torch.no_grad():
-            logits = self._spec.logits(self._module, [*map(self._tensor, arrays)])
-        return np.array(_array(logits), order="C")
+            logits = self._spec.logits(self._module, [*map(self._to_tensor, arrays)])
+        return np.array(_to_numpy(logits), order="C")
 
-    def _arrays(self, inputs: Inputs) -> list[Any]:
+    def _input_arrays(self, inputs: Inputs) -> list[Any]:
         """Return the module's inputs as a flat list of arrays (see ModuleSpec), which the module may modify."""
         n, spec = inputs.batch.size, self._spec
         ids, linear = self._scratch.matrix("ids", n, self._embedding.width), np.zeros(n, np.float32)
         self._embedding.forward(inputs, linear, ids)
         found: list[Any] = [
-            ids.reshape(n, len(spec.ids), spec.dim),
+            ids.reshape(n, len(spec.id_fields), spec.dim),
             linear,
             inputs.batch.dense.copy(),
         ]
-        for field in spec.histories:
-            there = _there(inputs, field)
+        for field in spec.history_fields:
+            there = _history_mask(inputs, field)
             padded = np.zeros((*there.shape, spec.dim), np.float32)
             places = inputs.lookups[field.table].inverse[field.name]
             padded[there] = inputs.rows[field.table][places, 1:]
             found += [padded, inputs.batch.columns[field.name].lengths]
         return found
 
-    def _state(self, dense: Mapping[str, F32]) -> list[Any]:
+    def _state_arrays(self, dense: Mapping[str, F32]) -> list[Any]:
         """Return the values of all parameters, followed by all buffers."""
         initial = self._initial.items()
         parameters = [
             dense[name].reshape(array.shape) if array.size else array for name, array in initial
         ]
-        return parameters + [self._buffer(name, dense) for name in self._buffers]
+        return parameters + [self._buffer_value(name, dense) for name in self._buffers]
 
-    def _buffer(self, name: str, dense: Mapping[str, F32]) -> Any:
+    def _buffer_value(self, name: str, dense: Mapping[str, F32]) -> Any:
         kept, initial = dense[BUFFER + name], self._buffers[name]
         return kept[1:].reshape(initial.shape).astype(initial.dtype) if kept[0] else initial
 
-    def _load(self, state: Sequence[Any], *, training: bool) -> None:
+    def _load_state(self, state: Sequence[Any], *, training: bool) -> None:
         if self._module.training != training:
             self._module.train(training)
         own = [*self._parameters.values(), *map(self._module.get_buffer, self._buffers)]
@@ -222,22 +229,22 @@ class ModuleModel:
             for tensor, values in zip(own, state, strict=True):
                 tensor.copy_(self._torch.from_numpy(for_kernel(values)))
 
-    def _tensor(self, array: Any) -> Any:
+    def _to_tensor(self, array: Any) -> Any:
         return self._torch.from_numpy(for_kernel(array)).to(self._device or "cpu")
 
-    def _use_threads(self, threads: int) -> None:
+    def _set_thread_count(self, threads: int) -> None:
         """Set the number of PyTorch threads for the calling thread. A forked process always gets one."""
         threads = threads if os.getpid() == _FIRST_PROCESS else 1
         if self._torch.get_num_threads() != threads:
             self._torch.set_num_threads(threads)
 
 
-def _array(tensor: Any) -> Any:
+def _to_numpy(tensor: Any) -> Any:
     """Return a tensor as a NumPy array, which is a view if the tensor is on the CPU."""
     return tensor.numpy(force=True)
 
 
-def _there(inputs: Inputs, history: FidField) -> Bool:
+def _history_mask(inputs: Inputs, history: FidField) -> Bool:
     """Return a bool[n, longest] mask of the history positions that have an entry."""
     return np.arange(history.longest or 0) < inputs.batch.columns[history.name].lengths[:, None]
 
@@ -254,7 +261,7 @@ class PyTorchModel(ModelOptions):
         "my_ranker:Ranker",
         pattern=r"^[\w.]+:[\w.]+$",
     )
-    dim: int = dim_key()
+    dim: int = dim_field()
     arguments: dict[str, Any] | None = key(
         "Keyword arguments passed to the module's class after the shapes argument.",
         {"hidden": [64, 32]},
@@ -280,21 +287,21 @@ class PyTorchModel(ModelOptions):
         "torch",
         default="onnx",
     )
-    kind: Literal["torch"] = kind_key()
+    kind: Literal["torch"] = kind_field()
     folder: str = "."
     seed: int = 0
 
     @property
-    def loads(self) -> tuple[str, ...]:
+    def dependencies(self) -> tuple[str, ...]:
         return (self.module,)
 
-    def in_job(self, folder: Path, seed: int) -> Self:
+    def with_job_settings(self, folder: Path, seed: int) -> Self:
         return replace(self, folder=str(folder), seed=seed)
 
-    def identity(self) -> dict[str, Any]:
+    def identity_settings(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in ("kind", "module", "dim", "arguments")}
 
-    def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+    def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         arguments, labels = json.dumps(self.arguments or {}), max(len(heads), 1)
         spec = ModuleSpec(self.module, self.folder, arguments, layout, self.dim, labels, self.seed)
         return ModuleModel(spec, self, has_heads=bool(heads))

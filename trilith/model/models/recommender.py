@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from trilith.base.section import Name, Text, bounded, key, section
 from trilith.model.models.counting import Counting
-from trilith.model.models.options import ModelOptions, kind_key
+from trilith.model.models.options import ModelOptions, kind_field
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.model.recommender.tables import RecommenderState
 
 
-class Recommending(Counting):
+class RecommenderCore(Counting):
     """A recommender's sources and ranker. The embedding table only counts the events of each user and item.
 
     That gives users and items the admission, expiry, capacity and stored names of any other model.
@@ -96,18 +96,18 @@ class RecommenderModel(ModelOptions):
         default=50,
     )
     seed: int = 0
-    kind: Literal["recommender"] = kind_key()
+    kind: Literal["recommender"] = kind_field()
 
-    def in_job(self, folder: Path, seed: int) -> Self:
+    def with_job_settings(self, folder: Path, seed: int) -> Self:
         del folder
         return replace(self, seed=seed)
 
-    def identity(self) -> dict[str, Any]:
+    def identity_settings(self) -> dict[str, Any]:
         return {"kind": self.kind, "user": self.user, "item": self.item}
 
     def state(self, layout: FeatureLayout) -> RecommenderState:
         """Return the description of the model's state tables."""
-        from trilith.model.features.attributes import attribute_key_of
+        from trilith.model.features.attributes import attribute_owner_and_salt
         from trilith.model.recommender.tables import ItemAttribute, RecommenderState
 
         slots = {field.name: field.slot for field in layout.fields}
@@ -117,7 +117,7 @@ class RecommenderModel(ModelOptions):
         for attribute in layout.attributes:
             found = ItemAttribute(
                 attribute.name,
-                int(attribute_key_of(attribute)[1]),
+                int(attribute_owner_and_salt(attribute)[1]),
                 attribute.has_many,
                 spans.get(attribute.name),
             )
@@ -142,6 +142,6 @@ class RecommenderModel(ModelOptions):
             numbers=tuple(numbers),
         )
 
-    def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+    def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads
-        return Recommending(layout, self)
+        return RecommenderCore(layout, self)

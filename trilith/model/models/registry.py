@@ -32,7 +32,9 @@ _KINDS: Sequence[type[ModelOptions]] = (
     PyTorchModel,
     CountingModel,
 )
-MODELS: Mapping[str, type[ModelOptions]] = MappingProxyType({cls.name(): cls for cls in _KINDS})
+MODELS: Mapping[str, type[ModelOptions]] = MappingProxyType(
+    {cls.kind_name(): cls for cls in _KINDS}
+)
 
 
 def build_model(

@@ -33,11 +33,11 @@ class Scratch:
         need = rows * columns
         buffer = self._buffers.get(name)
         if buffer is None or len(buffer) < need:
-            buffer = self._buffers[name] = aligned(need)
+            buffer = self._buffers[name] = aligned_empty(need)
         return buffer[:need].reshape(rows, columns)
 
 
-def aligned(floats: int) -> F32:
+def aligned_empty(floats: int) -> F32:
     """Allocate an uninitialized, cache-line aligned array of `floats` float32 values."""
     memory = np.empty(floats + _LINE_BYTES // _FLOAT_BYTES, np.float32)
     begin = -memory.ctypes.data % _LINE_BYTES // _FLOAT_BYTES
@@ -48,15 +48,15 @@ class SavedForward(Generic[T]):
     """The inputs and activations of the last forward pass, saved for the backward pass."""
 
     def __init__(self) -> None:
-        self._kept: tuple[Inputs, T] | None = None
+        self._saved: tuple[Inputs, T] | None = None
 
     def put(self, inputs: Inputs, computed: T) -> None:
         """Save the inputs and activations of a forward pass, replacing any earlier ones."""
-        self._kept = (inputs, computed)
+        self._saved = (inputs, computed)
 
     def take(self) -> tuple[Inputs, T]:
         """Return and clear the saved forward pass. Raises BackwardBeforeForwardError if there is none."""
-        if self._kept is None:
+        if self._saved is None:
             raise BackwardBeforeForwardError
-        kept, self._kept = self._kept, None
+        kept, self._saved = self._saved, None
         return kept

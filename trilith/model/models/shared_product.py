@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.model.kernels.embedding import scatter
-from trilith.model.kernels.shares import add_shares, sum_shares
+from trilith.model.kernels.shares import sum_field_vectors, sum_field_vectors_gradient
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
     from trilith.model.models.scratch import Scratch
-    from trilith.model.products import Products
+    from trilith.model.products import LayerProducts
 
 # With fewer examples per row, summing precomputed rows costs as much as the full product.
 _EXAMPLES_PER_ROW = 3.5
@@ -51,30 +51,30 @@ class SharedProduct:
         self._dim, self._lead, self._scratch = dim, lead, scratch
         self._dense_width = layout.dense_width
         self._width = len(layout.fields) * dim + layout.dense_width
-        self._in_order = np.arange(len(layout.fields), dtype=np.int64) * dim
+        self._field_offsets = np.arange(len(layout.fields), dtype=np.int64) * dim
         # The single-valued fields of each table.
-        self._single: dict[str, dict[str, int]] = {}
+        self._single_fields: dict[str, dict[str, int]] = {}
         for f, field in enumerate(layout.fields):
             if field.pooling is None:
-                self._single.setdefault(field.table, {})[field.name] = f
+                self._single_fields.setdefault(field.table, {})[field.name] = f
         self._shared: list[_SharedField] = []
-        self._places = np.empty(0, np.int64)
-        self._others = np.empty(0, np.int64)
+        self._share_indexes = np.empty(0, np.int64)
+        self._unshared_inputs = np.empty(0, np.int64)
         # The weights of the inputs in x, from the last forward().
-        self._of_others: F32 = np.empty((0, 0), np.float32)
-        self._taught: list[F32] = []
+        self._unshared_weights: F32 = np.empty((0, 0), np.float32)
+        self._shared_gradients: list[F32] = []
 
     @property
     def width(self) -> int:
         """The width of the layer's input matrix for this batch, without the low-cardinality fields."""
         return self._width - len(self._shared) * self._dim
 
-    def arrange(self, inputs: Inputs) -> I64:
+    def assign_columns(self, inputs: Inputs) -> I64:
         """Return each field's column in the input matrix, or -1 for low-cardinality fields left out of it."""
         self._shared, places = [], []
         n, dim, begin = inputs.batch.size, self._dim, 0
-        for table, fields in self._single.items() if n >= _LEAST_EXAMPLES else ():
-            found = inputs.lookups[table].places(list(fields)).reshape(-1, n)
+        for table, fields in self._single_fields.items() if n >= _LEAST_EXAMPLES else ():
+            found = inputs.lookups[table].inverse_index(list(fields)).reshape(-1, n)
             # Fids are numbered by first occurrence, field by field, so a field's rows are contiguous.
             firsts, lasts = found.min(axis=1).tolist(), found.max(axis=1).tolist()
             for f, own, first, last in zip(fields.values(), found, firsts, lasts, strict=True):
@@ -88,30 +88,30 @@ class SharedProduct:
                 places.append(own + (begin - first))
                 begin += u
         if not places:
-            return self._in_order
-        self._places = np.concatenate(places)
+            return self._field_offsets
+        self._share_indexes = np.concatenate(places)
         is_other = np.ones(self._width, np.bool_)
         for field in self._shared:
             is_other[field.lines] = False
-        self._others = np.flatnonzero(is_other)
-        begins = is_other[self._in_order]
-        columns = np.full_like(self._in_order, -1)
-        columns[begins] = self._in_order[: np.count_nonzero(begins)]
+        self._unshared_inputs = np.flatnonzero(is_other)
+        begins = is_other[self._field_offsets]
+        columns = np.full_like(self._field_offsets, -1)
+        columns[begins] = self._field_offsets[: np.count_nonzero(begins)]
         return columns
 
-    def forward(self, x: F32, weight: F32, out: F32, products: Products) -> None:
+    def forward(self, x: F32, weight: F32, out: F32, products: LayerProducts) -> None:
         """Compute out = [all embeddings | dense inputs] @ weight, including the fields left out of x."""
         if not self._shared:
-            products.output(x, weight, out)
+            products.forward(x, weight, out)
             return
-        self._of_others = weight[self._others]
-        products.output(x, self._of_others, out)
-        shares = self._shares(weight)
+        self._unshared_weights = weight[self._unshared_inputs]
+        products.forward(x, self._unshared_weights, out)
+        shares = self._shared_products_buffer(weight)
         for field in self._shared:
             np.matmul(field.vectors, weight[field.lines], out=shares[field.shares])
-        add_shares(shares.reshape(-1), self._places, weight.shape[1], out.reshape(-1))
+        sum_field_vectors(shares.reshape(-1), self._share_indexes, weight.shape[1], out.reshape(-1))
 
-    def backward(self, x: F32, weight: F32, dout: F32, dx: F32, products: Products) -> F32:
+    def backward(self, x: F32, weight: F32, dout: F32, dx: F32, products: LayerProducts) -> F32:
         """Return the weight gradient, and write the gradient of the embeddings in the input `x` to `dx`.
 
         Dense inputs get no gradient. For the low-cardinality fields, which are not in `x`, call add_to().
@@ -120,23 +120,29 @@ class SharedProduct:
         if not self._shared:
             products.input_gradient(dout, weight[:vectors], dx)
             return products.weight_gradient(x, dout)
-        products.input_gradient(dout, self._of_others[:vectors], dx)
+        products.input_gradient(dout, self._unshared_weights[:vectors], dx)
         dweight = np.empty_like(weight)
-        dweight[self._others] = products.weight_gradient(x, dout)
-        sums = self._shares(weight)
-        sum_shares(dout.reshape(-1), self._places, weight.shape[1], sums.reshape(-1))
+        dweight[self._unshared_inputs] = products.weight_gradient(x, dout)
+        sums = self._shared_products_buffer(weight)
+        sum_field_vectors_gradient(
+            dout.reshape(-1), self._share_indexes, weight.shape[1], sums.reshape(-1)
+        )
         for field in self._shared:
             np.matmul(field.vectors.T, sums[field.shares], out=dweight[field.lines])
-        self._taught = [sums[field.shares] @ weight[field.lines].T for field in self._shared]
+        self._shared_gradients = [
+            sums[field.shares] @ weight[field.lines].T for field in self._shared
+        ]
         return dweight
 
     def add_to(self, grads: Mapping[str, F32], scale: float) -> None:
         """After backward(), add the low-cardinality fields' scaled embedding gradients to `grads`."""
-        times, lead, column = np.float32(scale), self._lead, self._in_order[:1]
-        for field, taught in zip(self._shared, self._taught if self._shared else (), strict=True):
+        times, lead, column = np.float32(scale), self._lead, self._field_offsets[:1]
+        for field, taught in zip(
+            self._shared, self._shared_gradients if self._shared else (), strict=True
+        ):
             rows = np.arange(field.rows.start, field.rows.stop)
             zeros, out = np.zeros(len(taught), np.float32), grads[field.table].reshape(-1)
             scatter(zeros, taught.reshape(-1), times, column, rows, lead + self._dim, lead, out)
 
-    def _shares(self, weight: F32) -> F32:
+    def _shared_products_buffer(self, weight: F32) -> F32:
         return self._scratch.matrix("shares", self._shared[-1].shares.stop, weight.shape[1])

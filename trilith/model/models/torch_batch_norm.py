@@ -21,11 +21,11 @@ def streaming_batch_norm(examples: int) -> Any:
 
     examples: The batch size. The context manager's `updated` attribute lists the buffers that it changed.
     """
-    return _mode()(min(examples / _FULL_BATCH, 1.0))
+    return _batch_norm_mode_class()(min(examples / _FULL_BATCH, 1.0))
 
 
 @cache
-def _mode() -> Any:
+def _batch_norm_mode_class() -> Any:
     torch = import_torch()
     base: Any = torch.overrides.TorchFunctionMode
 
@@ -53,7 +53,7 @@ def _mode() -> Any:
             self.updated += args[1:]
             x, mean, variance = args
             share = min(kwargs["momentum"], _MAX_MOMENTUM) * self._fullness
-            x = _normalized(x, mean, variance, share, kwargs["eps"])
+            x = _update_and_normalize(x, mean, variance, share, kwargs["eps"])
             if kwargs["weight"] is not None:
                 x = x * kwargs["weight"]
             if kwargs["bias"] is not None:
@@ -63,7 +63,7 @@ def _mode() -> Any:
     return StreamingBatchNorm
 
 
-def _normalized(x: Any, mean: Any, variance: Any, share: float, eps: float) -> Any:
+def _update_and_normalize(x: Any, mean: Any, variance: Any, share: float, eps: float) -> Any:
     """Mix a batch into the running statistics, in place, and return it normalized by the result.
 
     x: [n, channels, ...]; the result has the channels last. share: the batch's weight in the mixture.

@@ -11,7 +11,7 @@ import numpy as np
 
 from trilith.model.errors import ModelOptionsError
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
-from trilith.model.models.torch_module import import_torch, saved_buffers, seeded
+from trilith.model.models.torch_module import import_torch, saved_buffers, seeded_rng
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -27,18 +27,18 @@ _TOLERANCE = 1e-4
 
 
 @cache
-def checked_spec(spec: ModuleSpec) -> ModuleSpec:
+def validate_spec(spec: ModuleSpec) -> ModuleSpec:
     """Test a PyTorch module, and return its spec with any needed workarounds. Raises ModelOptionsError."""
     torch = import_torch()
-    with seeded(0), torch.enable_grad():
-        module = spec.make()
+    with seeded_rng(0), torch.enable_grad():
+        module = spec.create_module()
         with torch.no_grad():
             for parameter in module.parameters():
                 if (
                     not parameter.any()
                 ):  # a layer that starts at zero would hide the layers below it
                     parameter.uniform_(0, 0.1)
-        trial = _Trial(spec, module)
+        trial = _ModuleChecker(spec, module)
         trial.check_zeros()
         trial.check_histories()
         trial.check_independence()
@@ -46,7 +46,7 @@ def checked_spec(spec: ModuleSpec) -> ModuleSpec:
     return trial.spec
 
 
-class _Trial:
+class _ModuleChecker:
     """The startup checks of one module. A check that finds a workaround updates `spec`."""
 
     def __init__(self, spec: ModuleSpec, module: Any) -> None:
@@ -55,14 +55,14 @@ class _Trial:
 
     def check_zeros(self) -> None:
         """Check that the module's output is finite for all-zero inputs, such as padding or unknown IDs."""
-        padded = self.spec.synthetic(_EXAMPLES, empty=())
-        if not self._is_finite(padded):
+        padded = self.spec.synthetic_inputs(_EXAMPLES, empty=())
+        if not self._has_finite_outputs(padded):
             filled = [np.where(array == 0, np.ones_like(array), array) for array in padded]
-            if self._is_finite(filled):
-                raise self.spec.error(
+            if self._has_finite_outputs(filled):
+                raise self.spec.make_error(
                     "returns NaN or infinity for the zeros that pad a history. Use F.normalize, or add an epsilon to the divisor"
                 )
-        elif not self._is_finite([*map(np.zeros_like, padded[:3]), *padded[3:]]):
+        elif not self._has_finite_outputs([*map(np.zeros_like, padded[:3]), *padded[3:]]):
             logger.warning(
                 "%s returns NaN or infinity for inputs of zeros, which stand for unknown IDs and missing vectors. Use F.normalize, "
                 "or add an epsilon to the divisor",
@@ -73,29 +73,31 @@ class _Trial:
         """Check that the module handles empty histories. If not, try giving it one all-zero entry instead."""
         names = tuple(self.spec.shapes.histories)
         # Synthetic numbers can lie outside a module's domain. That says nothing about its histories.
-        is_finite = self._is_finite(self.spec.synthetic(_EXAMPLES, empty=()))
+        is_finite = self._has_finite_outputs(self.spec.synthetic_inputs(_EXAMPLES, empty=()))
         for empty in (*((name,) for name in names), *([names] if len(names) > 1 else [])):
-            if self._problem(empty, expects_finite=is_finite) is None:
+            if self._describe_failure(empty, expects_finite=is_finite) is None:
                 continue
             self.spec = replace(self.spec, never_empty=(*self.spec.never_empty, *empty))
-            if problem := self._problem(empty, expects_finite=is_finite):
-                raise self.spec.error(
+            if problem := self._describe_failure(empty, expects_finite=is_finite):
+                raise self.spec.make_error(
                     f"{problem} if the history {' and '.join(empty)} is empty, as it is for every new user. "
                     f"Build masks from x.lengths[{empty[0]!r}], not from the values"
                 )
 
     def check_independence(self) -> None:
         """Check that an example's logit is deterministic and independent of the other examples in its batch."""
-        arrays = self.spec.synthetic(_EXAMPLES)
-        together = self._predicted(arrays)
-        if not _agree(together, self._predicted(arrays)):
-            raise self.spec.error(
+        arrays = self.spec.synthetic_inputs(_EXAMPLES)
+        together = self._predict_logits(arrays)
+        if not _are_close(together, self._predict_logits(arrays)):
+            raise self.spec.make_error(
                 "returns different logits for the same batch in eval() mode. Use nn.Dropout or pass training=self.training to "
                 "dropout, and keep no state between calls"
             )
         for rows in ([0], [1], [3, 2], [*range(_EXAMPLES)][:0:-1]):
-            if not _agree(together[rows], self._predicted([array[rows] for array in arrays])):
-                raise self.spec.error(
+            if not _are_close(
+                together[rows], self._predict_logits([array[rows] for array in arrays])
+            ):
+                raise self.spec.make_error(
                     "returns a logit that depends on the other examples of the batch, so training, serving and scoring would "
                     "disagree. Dimension 0 is the batch: set batch_first=True in attention, Transformer and recurrent layers, "
                     "keep track_running_stats=True in batch norms, and take no mean, maximum or softmax over that dimension"
@@ -105,9 +107,9 @@ class _Trial:
         """Warn if the module updates its own buffers from each batch, outside of standard batch norm layers."""
         states = []
         for n in (2, _EXAMPLES):
-            self._reset(training=True)
-            with seeded(0), streaming_batch_norm(n) as mode:
-                self.spec.logits(self._module, self._tensors(self.spec.synthetic(n)))
+            self._reset_module(training=True)
+            with seeded_rng(0), streaming_batch_norm(n) as mode:
+                self.spec.logits(self._module, self._to_tensors(self.spec.synthetic_inputs(n)))
             buffers = saved_buffers(self._module).items()
             handled = {*map(id, mode.updated)}
             states.append(
@@ -126,45 +128,45 @@ class _Trial:
                 ", ".join(own),
             )
 
-    def _problem(self, empty: Collection[str], *, expects_finite: bool) -> str | None:
+    def _describe_failure(self, empty: Collection[str], *, expects_finite: bool) -> str | None:
         """Describe how the module fails when the given histories are empty, or return None if it works."""
-        some = self.spec.synthetic(_EXAMPLES, empty=empty)
+        some = self.spec.synthetic_inputs(_EXAMPLES, empty=empty)
         for arrays in (some, [array[[0, 0]] for array in some]):
             try:
-                if not self._is_finite(arrays) and expects_finite:
+                if not self._has_finite_outputs(arrays) and expects_finite:
                     return "returns NaN or infinity as a logit or gradient"
             except ModelOptionsError as error:
                 return f"raises an error ({error.__cause__ or error})"
         return None
 
-    def _is_finite(self, arrays: list[Any]) -> bool:
+    def _has_finite_outputs(self, arrays: list[Any]) -> bool:
         """Predict and train on a batch, and return whether all logits and gradients are finite."""
-        predicted = self._predicted(arrays)
-        self._reset(training=True)
-        tensors = self._tensors(arrays)
-        leaves = self.spec.leaves(tensors)
+        predicted = self._predict_logits(arrays)
+        self._reset_module(training=True)
+        tensors = self._to_tensors(arrays)
+        leaves = self.spec.enable_gradients(tensors)
         leaves += [parameter for parameter in self._module.parameters() if parameter.requires_grad]
         with streaming_batch_norm(len(predicted)):
             logits = self.spec.logits(self._module, tensors)
-        with self.spec.blamed("has no gradient"):
+        with self.spec.translate_errors("has no gradient"):
             found = self._torch.autograd.grad(logits.sum(), leaves, materialize_grads=True)
         return all(tensor.to_dense().isfinite().all() for tensor in (predicted, logits, *found))
 
-    def _predicted(self, arrays: list[Any]) -> Any:
-        self._reset(training=False)
+    def _predict_logits(self, arrays: list[Any]) -> Any:
+        self._reset_module(training=False)
         with self._torch.no_grad():
-            return self.spec.logits(self._module, self._tensors(arrays))
+            return self.spec.logits(self._module, self._to_tensors(arrays))
 
-    def _reset(self, *, training: bool) -> None:
+    def _reset_module(self, *, training: bool) -> None:
         self._module.train(training)
         for name, values in self._initial.items():
             self._module.get_buffer(name).detach().copy_(values)
 
-    def _tensors(self, arrays: list[Any]) -> list[Any]:
+    def _to_tensors(self, arrays: list[Any]) -> list[Any]:
         return [self._torch.tensor(array) for array in arrays]
 
 
-def _agree(first: Any, second: Any) -> bool:
+def _are_close(first: Any, second: Any) -> bool:
     left, other = first.numpy(force=True), second.numpy(force=True)
     largest = np.abs(left[np.isfinite(left)]).max(initial=0)
     return np.allclose(left, other, rtol=0, atol=_TOLERANCE * (1 + largest), equal_nan=True)

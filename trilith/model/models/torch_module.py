@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from trilith.model.columns.computed import imported, other_source
+from trilith.model.columns.computed import conflicting_source_path, import_function
 from trilith.model.errors import FeatureError, ModelOptionsError
 from trilith.model.extras import import_extra
 
@@ -64,7 +64,7 @@ def import_torch() -> Any:
 
 
 @contextmanager
-def seeded(seed: int) -> Iterator[None]:
+def seeded_rng(seed: int) -> Iterator[None]:
     """Seed PyTorch's CPU random generator within the context, and restore its state afterward."""
     generator = import_torch().default_generator
     with _chance:
@@ -98,11 +98,11 @@ class ModuleSpec:
     has_own_statistics: bool = False
 
     @cached_property
-    def ids(self) -> tuple[FidField, ...]:
+    def id_fields(self) -> tuple[FidField, ...]:
         return tuple(field for field in self.layout.fields if field.longest is None)
 
     @cached_property
-    def histories(self) -> tuple[FidField, ...]:
+    def history_fields(self) -> tuple[FidField, ...]:
         return tuple(field for field in self.layout.fields if field.longest is not None)
 
     @cached_property
@@ -110,33 +110,33 @@ class ModuleSpec:
         spans, vectors = self.layout.spans, self.layout.vectors
         return ModuleShapes(
             dim=self.dim,
-            ids=tuple(field.name for field in self.ids),
+            ids=tuple(field.name for field in self.id_fields),
             numbers=tuple(name for name in spans if name not in vectors),
-            histories={field.name: field.longest or 0 for field in self.histories},
+            histories={field.name: field.longest or 0 for field in self.history_fields},
             vectors={name: spans[name].stop - spans[name].start for name in vectors},
             labels=self.labels,
         )
 
-    def make(self) -> Any:
+    def create_module(self) -> Any:
         """Create and initialize the PyTorch module. Raises ModelOptionsError or MissingExtraError."""
         torch = import_torch()
         # The fused Transformer of eval() mode returns NaN for an empty history, and other values at padded positions.
         torch.backends.mha.set_fastpath_enabled(False)
-        with seeded(self.seed), self.blamed("cannot be created"):
-            make = imported(self.path, Path(self.folder))
-            if other := other_source(self.path, Path(self.folder)):
-                raise self.error(
+        with seeded_rng(self.seed), self.translate_errors("cannot be created"):
+            make = import_function(self.path, Path(self.folder))
+            if other := conflicting_source_path(self.path, Path(self.folder)):
+                raise self.make_error(
                     f"conflicts with the already imported file {other}; rename one of the files"
                 )
             module = make(self.shapes, **json.loads(self.arguments))
             if not isinstance(module, torch.nn.Module):
-                raise self.error(
+                raise self.make_error(
                     f"returned a {type(module).__name__}; it must create a torch.nn.Module"
                 )
             module.float().eval()
             # This first call gives lazy layers their shapes.
             with torch.no_grad():
-                self.logits(module, [*map(torch.from_numpy, self.synthetic(3, empty=()))])
+                self.logits(module, [*map(torch.from_numpy, self.synthetic_inputs(3, empty=()))])
         return module
 
     def inputs(self, tensors: Sequence[Any]) -> ModuleInputs:
@@ -155,7 +155,7 @@ class ModuleSpec:
         )
 
     @staticmethod
-    def leaves(tensors: Sequence[Any]) -> list[Any]:
+    def enable_gradients(tensors: Sequence[Any]) -> list[Any]:
         """Enable gradients for the input tensors that come from embeddings, and return those tensors."""
         return [tensor.requires_grad_() for tensor in (*tensors[:2], *tensors[3::2])]
 
@@ -166,21 +166,23 @@ class ModuleSpec:
             tensors = [torch.cat([tensor, tensor]) for tensor in tensors]
         # The module may write into its inputs, which autograd forbids for a leaf.
         tensors = [tensor.clone() if tensor.requires_grad else tensor for tensor in tensors]
-        with self.blamed("failed"):
+        with self.translate_errors("failed"):
             found, n = module(self.inputs(tensors)), len(tensors[0])
         shape = [*found.shape] if torch.is_tensor(found) else type(found).__name__
         wanted = [n] if self.labels == 1 else [n, self.labels]
         if shape not in (wanted, [n, self.labels]):
-            raise self.error(f"returned {shape} for {n} examples; return logits of shape {wanted}")
+            raise self.make_error(
+                f"returned {shape} for {n} examples; return logits of shape {wanted}"
+            )
         return found.reshape(n, self.labels)[:size].float()
 
-    def synthetic(self, n: int, empty: Collection[str] | None = None) -> list[Any]:
+    def synthetic_inputs(self, n: int, empty: Collection[str] | None = None) -> list[Any]:
         """Return random module inputs for n examples, as a flat list of arrays.
 
         empty: The histories that are empty in the first example, by default all.
         """
         rng = np.random.default_rng(n)
-        shapes = ((n, len(self.ids), self.dim), (n,), (n, self.layout.dense_width))
+        shapes = ((n, len(self.id_fields), self.dim), (n,), (n, self.layout.dense_width))
         found: list[Any] = [rng.standard_normal(shape, np.float32) for shape in shapes]
         for name, longest in self.shapes.histories.items():
             lengths = np.resize(np.array([1, 2, 1, longest, 3], np.int64), n).clip(max=longest)
@@ -190,14 +192,14 @@ class ModuleSpec:
         return found
 
     @contextmanager
-    def blamed(self, what: str) -> Iterator[None]:
+    def translate_errors(self, what: str) -> Iterator[None]:
         """Re-raise any exception from the module's code as ModelOptionsError, with its file and line."""
         try:
             yield
         except ModelOptionsError:
             raise
         except FeatureError as error:
-            raise self.error(error.reason) from error
+            raise self.make_error(error.reason) from error
         except Exception as error:
             file = self.path.partition(":")[0].replace(".", os.sep) + ".py"
             lines = [
@@ -206,9 +208,9 @@ class ModuleSpec:
                 if f.filename.endswith(os.sep + file)
             ]
             where = f" at {file}:{lines[-1]}" if lines else ""
-            raise self.error(f"{what}{where}: {type(error).__name__}: {error}") from error
+            raise self.make_error(f"{what}{where}: {type(error).__name__}: {error}") from error
 
-    def error(self, problem: str) -> ModelOptionsError:
+    def make_error(self, problem: str) -> ModelOptionsError:
         return ModelOptionsError("torch", [f"{self.path} {problem}"])
 
 

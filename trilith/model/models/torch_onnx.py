@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.errors import ModelError
-from trilith.model.extras import import_extra, session_of
+from trilith.model.extras import import_extra, onnx_session
 from trilith.model.graph import OPSET
 from trilith.model.models.torch_module import import_torch, saved_buffers
 
@@ -36,7 +36,7 @@ _graphs: dict[ModuleSpec, bytes] = {}
 _runtimes: dict[ModuleSpec, Runtime | None] = {}
 
 
-def by_name(values: Sequence[Any]) -> dict[str, Any]:
+def inputs_by_name(values: Sequence[Any]) -> dict[str, Any]:
     """Map ONNX input names to `values`, which lists the module's inputs, parameters and buffers."""
     return {f"given_{at}": value for at, value in enumerate(values)}
 
@@ -45,14 +45,16 @@ class Runtime:
     """A thread-safe ONNX Runtime session for an exported module. Benchmark: benchmarks.pytorch."""
 
     def __init__(self, graph: bytes) -> None:
-        self._session = session_of(graph, "torch")
-        self._read = {
+        self._session = onnx_session(graph, "torch")
+        self._input_indexes = {
             node.name: int(node.name.split("_")[1]) for node in self._session.get_inputs()
         }
 
     def __call__(self, values: Sequence[Any]) -> Any:
         """Run the ONNX model on the module's inputs, parameters and buffers, and return logits [n, labels]."""
-        return self._session.run(None, {name: values[at] for name, at in self._read.items()})[0]
+        return self._session.run(
+            None, {name: values[at] for name, at in self._input_indexes.items()}
+        )[0]
 
 
 def start_runtime(spec: ModuleSpec) -> None:
@@ -60,18 +62,18 @@ def start_runtime(spec: ModuleSpec) -> None:
     with _exporting:
         if spec not in _runtimes:
             try:
-                _runtimes[spec] = Runtime(exported(spec))
+                _runtimes[spec] = Runtime(onnx_graph(spec))
             except ModelError as error:
                 logger.warning("%s. Falling back to PyTorch for inference, which is slower", error)
                 _runtimes[spec] = None
 
 
-def runtime_of(spec: ModuleSpec) -> Runtime | None:
+def get_runtime(spec: ModuleSpec) -> Runtime | None:
     """Return the runtime that start_runtime() created for a module, or None."""
     return _runtimes.get(spec)
 
 
-def exported(spec: ModuleSpec) -> bytes:
+def onnx_graph(spec: ModuleSpec) -> bytes:
     """Return the module's verified ONNX graph. The first call takes seconds. Raises ModelError."""
     if spec in _graphs:
         return _graphs[spec]
@@ -94,21 +96,21 @@ def exported(spec: ModuleSpec) -> bytes:
             why = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
             raise ModelError(f"{spec.path} cannot be exported to ONNX: {why}")
         graph = file.read_bytes()
-    with spec.blamed("cannot be run by ONNX Runtime"):
-        is_same = _answers_alike(spec, Runtime(graph))
+    with spec.translate_errors("cannot be run by ONNX Runtime"):
+        is_same = _export_matches_module(spec, Runtime(graph))
     if not is_same:
         raise ModelError(f"{spec.path} returns different logits after export to ONNX")
     return _graphs.setdefault(spec, graph)
 
 
-def _answers_alike(spec: ModuleSpec, runtime: Runtime) -> bool:
+def _export_matches_module(spec: ModuleSpec, runtime: Runtime) -> bool:
     """Check that the export matches the module loaded in this process, at batch sizes that were not traced."""
-    torch, module, rng = import_torch(), spec.make(), np.random.default_rng(0)
+    torch, module, rng = import_torch(), spec.create_module(), np.random.default_rng(0)
     weights = [parameter.detach().numpy() for parameter in module.parameters()]
     for array in weights:  # a layer that starts at zero would hide the layers below it
         array += rng.normal(0, 0.05, array.shape)
     weights += [buffer.numpy() for buffer in saved_buffers(module).values()]
-    for arrays in map(spec.synthetic, (1, 12)):
+    for arrays in map(spec.synthetic_inputs, (1, 12)):
         found = runtime(arrays + weights)
         expected = spec.logits(module, [*map(torch.from_numpy, arrays)]).detach().numpy()
         tolerance = 1e-4 * (1 + np.abs(expected).max())
@@ -121,7 +123,7 @@ def _patch_for_export(torch: Any) -> None:
     """Patch the PyTorch operations that behave differently in ONNX. Call this only in the export subprocess."""
     squeeze, attend = torch.squeeze, torch.nn.functional.scaled_dot_product_attention
 
-    def squeeze_fixed(x: Any, dim: Any = None) -> Any:
+    def squeeze_keeping_batch(x: Any, dim: Any = None) -> Any:
         """Squeeze a tensor without ever removing the batch dimension, even for a batch of one example."""
         fixed = [at for at, size in enumerate(x.shape) if isinstance(size, int) and size == 1]
         if dim is None:
@@ -138,16 +140,16 @@ def _patch_for_export(torch: Any) -> None:
         allowed = attn_mask > -torch.inf if attn_mask.is_floating_point() else attn_mask
         return torch.where(allowed.any(-1, keepdim=True), found, 0.0)
 
-    torch.squeeze = torch.Tensor.squeeze = squeeze_fixed
+    torch.squeeze = torch.Tensor.squeeze = squeeze_keeping_batch
     torch.nn.functional.scaled_dot_product_attention = attend_or_zero
 
 
-def _export(spec: ModuleSpec) -> bytes:
-    torch, module = import_torch(), spec.make()
+def _export_module(spec: ModuleSpec) -> bytes:
+    torch, module = import_torch(), spec.create_module()
     import_extra("onnxscript", "torch", "exporting")
     _patch_for_export(torch)
     state = {**dict(module.named_parameters()), **saved_buffers(module)}
-    given = [*map(torch.from_numpy, spec.synthetic(7))]
+    given = [*map(torch.from_numpy, spec.synthetic_inputs(7))]
     base: Any = torch.nn.Module
 
     class Stateless(base):  # type: ignore[misc]
@@ -160,7 +162,7 @@ def _export(spec: ModuleSpec) -> bytes:
     program = torch.onnx.export(
         Stateless().eval(),
         (given + weights,),
-        input_names=[*by_name(given + weights)],
+        input_names=[*inputs_by_name(given + weights)],
         dynamic_shapes=([{0: torch.export.Dim.DYNAMIC}] * len(given) + [None] * len(weights),),
         opset_version=OPSET,
         dynamo=True,
@@ -172,7 +174,7 @@ def _export(spec: ModuleSpec) -> bytes:
 def main() -> None:
     """Export the pickled ModuleSpec on stdin to a file. On failure, stderr's last line gives the reason."""
     try:
-        Path(sys.argv[1]).write_bytes(_export(pickle.load(sys.stdin.buffer)))  # noqa: S301  # from exported()
+        Path(sys.argv[1]).write_bytes(_export_module(pickle.load(sys.stdin.buffer)))  # noqa: S301  # from onnx_graph()
     except Exception as error:  # noqa: BLE001  # the parent process reports it
         cause = error.__cause__ if not isinstance(error, ModelError) and error.__cause__ else error
         sys.exit("\n" + (str(cause).strip().partition("\n")[0][:300] or type(cause).__name__))

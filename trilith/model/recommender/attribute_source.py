@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.model.batch import FidColumn
-from trilith.model.features.attribute_lists import AttributeLists, stored_lists
+from trilith.model.features.attribute_lists import AttributeLists, read_stored_lists
 from trilith.model.features.attributes import Attributes
 from trilith.model.features.entries import identities, is_missing
-from trilith.model.recommender.candidates import Input
+from trilith.model.recommender.candidates import RankerInput
 from trilith.model.recommender.value_lists import (
     ALL,
     RECENT,
     SPANS,
-    Liked,
+    LikedValues,
     ValueSource,
     history_weights,
 )
@@ -25,7 +25,12 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64
     from trilith.model.features.enricher import Pull
-    from trilith.model.recommender.candidates import Events, Listed, Pool, Support
+    from trilith.model.recommender.candidates import (
+        CandidatePool,
+        Candidates,
+        Events,
+        SourceSupport,
+    )
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.tables import ItemAttribute, RecommenderState
     from trilith.ps.messages import StateUpdate
@@ -33,7 +38,7 @@ if TYPE_CHECKING:
 _LATEST_ITEMS = 50
 
 
-class _Tastes(NamedTuple):
+class _HistoryValues(NamedTuple):
     """The values of one attribute in the histories of some requests.
 
     values: The distinct values, sorted. cells: For each pair, its request * len(values) + its value's index, sorted.
@@ -58,59 +63,67 @@ class SharedAttributes(ValueSource):
         super().__init__(state)
         self._attributes = [attribute for attribute in state.attributes if attribute.span is None]
         self.inputs = tuple(
-            Input(f"overlap with {span}\t{attribute.name}", 0.03, -3, 2, is_optional=True)
+            RankerInput(f"overlap with {span}\t{attribute.name}", 0.03, -3, 2, is_optional=True)
             for attribute in self._attributes
             for span in SPANS
         )
 
-    def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
+    def state_updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         values = []
         for attribute in self._attributes:
-            own = known_values(events.batch.columns[attribute.name].take(events.latest))
-            values.append((attribute, owners_of(own), identities(own.fids)))
-        return self._entries(events, values, pull)
+            own = distinct_values(
+                events.batch.columns[attribute.name].take(events.last_example_indices)
+            )
+            values.append((attribute, example_indices(own), identities(own.fids)))
+        return self._list_updates(events, values, pull)
 
     def propose(
-        self, requests: Requests, k: int, pool: Pool, pull: Pull
-    ) -> tuple[list[_Tastes], Pull]:
+        self, requests: Requests, k: int, pool: CandidatePool, pull: Pull
+    ) -> tuple[list[_HistoryValues], Pull]:
         weights = history_weights(requests, _LATEST_ITEMS)
         owners, ages = np.nonzero(requests.items[:, :_LATEST_ITEMS] >= 0)
         items, places = np.unique(requests.items[owners, ages], return_inverse=True)
         tastes, liked = [], []
-        for attribute, stored in zip(self._attributes, self._stored(items, pull), strict=True):
+        for attribute, stored in zip(
+            self._attributes, self._read_attributes(items, pull), strict=True
+        ):
             values, numbers = np.unique(identities(stored.fids), return_inverse=True)
             own = FidColumn(numbers.view(np.uint64), stored.offsets).take(places)
-            at = owners_of(own)
+            at = example_indices(own)
             pairs = owners[at] * len(values) + own.fids.view(np.int64)
             cells, first, groups = np.unique(pairs, return_index=True, return_inverse=True)
             added = weights[:, owners[at], ages[at]] / np.sqrt(own.lengths[at])
             sums = np.array([np.bincount(groups, row, len(cells)) for row in added], np.float32)
-            tastes.append(_Tastes(values, cells, sums, ages[at[first]]))
+            tastes.append(_HistoryValues(values, cells, sums, ages[at[first]]))
             liked.append(
-                Liked(attribute, owners[at[first]], values[cells % len(values)], sums[RECENT])
+                LikedValues(attribute, owners[at[first]], values[cells % len(values)], sums[RECENT])
             )
-        self._offer(liked, k, pool, pull)
+        self._offer_candidates(liked, k, pool, pull)
         return tastes, pull
 
-    def describe(
-        self, requests: Requests, listed: Listed, proposed: tuple[list[_Tastes], Pull], out: F32
-    ) -> Support:
+    def write_features(
+        self,
+        requests: Requests,
+        listed: Candidates,
+        proposed: tuple[list[_HistoryValues], Pull],
+        out: F32,
+    ) -> SourceSupport:
         tastes, pull = proposed
         size = len(listed.items)
         overlaps = out.reshape(len(tastes), len(SPANS), size)
         overlaps[:] = 0
         latest = np.full(size, min(requests.items.shape[1], _LATEST_ITEMS) - 1)
         for own, stored, overlap in zip(
-            tastes, self._stored(listed.distinct, pull), overlaps, strict=True
+            tastes, self._read_attributes(listed.distinct, pull), overlaps, strict=True
         ):
             if not len(own.cells):
                 continue
-            numbers = _found(own.values, identities(stored.fids))
-            known = FidColumn(numbers.view(np.uint64), stored.offsets).only(numbers >= 0)
+            numbers = _find_sorted(own.values, identities(stored.fids))
+            known = FidColumn(numbers.view(np.uint64), stored.offsets).filter_ids(numbers >= 0)
             values = known.take(listed.places)
-            at = owners_of(values)
+            at = example_indices(values)
             pairs = listed.requests[at] * len(own.values) + values.fids.view(np.int64)
-            groups = _found(own.cells, pairs)
+            groups = _find_sorted(own.cells, pairs)
             at, groups = at[groups >= 0], groups[groups >= 0]
             lengths = np.sqrt(np.maximum(stored.lengths, 1))[listed.places]
             for row, weights in zip(overlap, own.weights, strict=True):
@@ -118,9 +131,9 @@ class SharedAttributes(ValueSource):
             np.minimum.at(latest, at, own.latest[groups])
         means = overlaps.mean(axis=0)
         causes = requests.items[listed.requests, latest]
-        return self._support(listed, means[RECENT], means[ALL], causes)
+        return self._candidate_support(listed, means[RECENT], means[ALL], causes)
 
-    def _stored(self, items: I64, pull: Pull) -> list[FidColumn]:
+    def _read_attributes(self, items: I64, pull: Pull) -> list[FidColumn]:
         """Return the distinct stored values of some items, for each attribute."""
         return [stored_values(self.state, attribute, items, pull) for attribute in self._attributes]
 
@@ -132,30 +145,30 @@ def stored_values(
     table = AttributeLists.table if attribute.has_many else Attributes.table
     rows = pull({table: state.item_fids(items ^ attribute.salt)})[table]
     if attribute.has_many:
-        return known_values(stored_lists(rows, np.uint64(0)))
+        return distinct_values(read_stored_lists(rows, np.uint64(0)))
     ticks, low, high = rows.view(np.uint32)[:, :3].astype(np.uint64).T
-    return FidColumn(high << np.uint64(24) | low, np.arange(len(rows) + 1)).only(ticks > 0)
+    return FidColumn(high << np.uint64(24) | low, np.arange(len(rows) + 1)).filter_ids(ticks > 0)
 
 
-def known_values(column: FidColumn) -> FidColumn:
+def distinct_values(column: FidColumn) -> FidColumn:
     """Return a column as lists without missing or repeated values."""
     if column.offsets is None:
         column = FidColumn(column.fids, np.arange(len(column.fids) + 1))
-        return column.only(~is_missing(column.fids))
-    owners = owners_of(column)
+        return column.filter_ids(~is_missing(column.fids))
+    owners = example_indices(column)
     fids = column.fids[np.lexsort((column.fids, owners))]
     is_kept = ~is_missing(fids)
     is_kept[1:] &= (fids[1:] != fids[:-1]) | (owners[1:] != owners[:-1])
-    return FidColumn(fids, column.offsets).only(is_kept)
+    return FidColumn(fids, column.offsets).filter_ids(is_kept)
 
 
-def owners_of(column: FidColumn) -> I64:
+def example_indices(column: FidColumn) -> I64:
     """Return the example of each of a column's values."""
     lengths = column.lengths
     return np.repeat(np.arange(len(lengths)), lengths)
 
 
-def _found(ascending: I64, wanted: I64) -> I64:
+def _find_sorted(ascending: I64, wanted: I64) -> I64:
     """Return the index of each wanted number in a sorted array that is not empty, or -1."""
     at = np.minimum(np.searchsorted(ascending, wanted), len(ascending) - 1)
     return np.where(ascending[at] == wanted, at, -1)

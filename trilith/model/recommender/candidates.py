@@ -10,7 +10,7 @@ import numpy as np
 
 from trilith.model.fids import IDENTITY_BITS
 from trilith.model.recommender.kernels.candidates import add_candidates
-from trilith.model.recommender.requests import matches
+from trilith.model.recommender.requests import match_keys
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -37,14 +37,14 @@ class Events(NamedTuple):
     counts: F64
 
     @property
-    def latest(self) -> I64:
+    def last_example_indices(self) -> I64:
         """The index of each distinct item's last example, which has its current attributes."""
         found = np.empty(len(self.distinct), np.int64)
         found[self.places] = np.arange(len(self.places))
         return found
 
 
-class Pool:
+class CandidatePool:
     """The distinct candidates that the sources have proposed so far for r requests.
 
     items: Identities, int64[r, most]. counts: How many of them each request has.
@@ -70,7 +70,7 @@ class Pool:
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class Candidates:
     """The n final candidates of r requests, ordered by request.
 
     items: Their identities. requests: The request of each. cells: Its index in the flattened pool.
@@ -92,12 +92,12 @@ class Listed:
 
     def find(self, requests: I64, items: I64) -> tuple[I64, I64]:
         """Return the indices of the items that are candidates of their requests, and those of the candidates."""
-        return matches(
+        return match_keys(
             self.requests << IDENTITY_BITS | self.items, requests << IDENTITY_BITS | items
         )
 
 
-class Input(NamedTuple):
+class RankerInput(NamedTuple):
     """An input of the ranker, which gets (log2(value + floor) - middle) / scale. Values are not negative.
 
     is_optional: Whether only some jobs have it. Its weights start at 0, so adding it changes no score at first.
@@ -117,7 +117,7 @@ class ClickInput(NamedTuple):
     weight: float = 0.0
 
 
-class Support(NamedTuple):
+class SourceSupport(NamedTuple):
     """How strongly a source speaks for each candidate. The strongest source gives a candidate's reason.
 
     strength: float32[n], roughly the probability that the candidate is next.
@@ -140,7 +140,7 @@ class CandidateSource(ABC):
     relates_items: Whether the source finds items that are like the user's, as `similar` needs.
     """
 
-    inputs: tuple[Input, ...]
+    inputs: tuple[RankerInput, ...]
     click_inputs: tuple[ClickInput, ...] = ()
     name: ClassVar[str]
     reason: ClassVar[str]
@@ -149,19 +149,21 @@ class CandidateSource(ABC):
     def __init__(self, state: RecommenderState) -> None:
         self.state = state
 
-    def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
+    def state_updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         """Return the entries that a batch of events adds to the rows that only this source reads."""
         del events, pull
         return {}
 
     @abstractmethod
-    def most(self, requests: Requests, k: int) -> int:
+    def max_candidates(self, requests: Requests, k: int) -> int:
         """Return the most candidates that propose() adds to a request for the top k."""
 
     @abstractmethod
-    def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> Any:
-        """Add candidates to the pool. The result is passed to describe()."""
+    def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> Any:
+        """Add candidates to the pool. The result is passed to write_features()."""
 
     @abstractmethod
-    def describe(self, requests: Requests, listed: Listed, proposed: Any, out: F32) -> Support:
+    def write_features(
+        self, requests: Requests, listed: Candidates, proposed: Any, out: F32
+    ) -> SourceSupport:
         """Write the values of the source's inputs for all candidates to `out`, float32[inputs, n]."""

@@ -18,13 +18,13 @@ from trilith.model.recommender.candidates import ClickInput
 from trilith.model.recommender.exposure import view_weights
 from trilith.model.recommender.kernels.feed import NEXT_EVENT, POSITION, SMOOTHING, write_inputs
 from trilith.ps.optimizers.kernels import stacking as terms
-from trilith.ps.optimizers.stacking import StackedRegression, add_terms, examples_of
+from trilith.ps.optimizers.stacking import StackedRegression, add_terms, pack_examples
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import F32, F64, I64
-    from trilith.model.recommender.candidates import CandidateSource, Listed
+    from trilith.model.recommender.candidates import Candidates, CandidateSource
 
 CLICKS = "clicks"
 _STUMPS = 32
@@ -59,18 +59,20 @@ class ClickModel:
         self.column = packed_name(self.names)
         self._weights = np.array([feature.weight for feature in inputs], np.float32)
         self._columns = np.arange(len(inputs))
-        self._summed = np.array([_SUMMED.get(feature.name, 0) for feature in ranked], np.float32)
+        self._sum_weights = np.array(
+            [_SUMMED.get(feature.name, 0) for feature in ranked], np.float32
+        )
 
     def dense_shape(self) -> DenseShape:
         optimizer = StackedRegression(len(self.names), tuple(self._columns.tolist()), _STUMPS)
         parts = (("", terms.INPUTS), *((name, 1) for name in self.names), ("stumps\t", _STUMPS))
         return DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)
 
-    def related(self, raw: F32) -> F32:
+    def relatedness(self, raw: F32) -> F32:
         """Return a fixed sum of co-occurrence and popularity, given the ranker's unscaled inputs."""
-        return self._summed @ raw + np.float32(1e-6)
+        return self._sum_weights @ raw + np.float32(1e-6)
 
-    def inputs(self, listed: Listed, x: F32, related: F32, next_event: F32) -> F32:
+    def inputs(self, listed: Candidates, x: F32, related: F32, next_event: F32) -> F32:
         """Return the candidates' inputs at the first position, as float32[n, any].
 
         x: The inputs of all sources, after a row of ones. next_event: The ranker's scores.
@@ -85,7 +87,7 @@ class ClickModel:
         return found
 
     @staticmethod
-    def at(inputs: F32, positions: F32 | I64) -> F32:
+    def with_positions(inputs: F32, positions: F32 | I64) -> F32:
         """Return a copy of some inputs for other positions."""
         found = np.array(inputs, np.float32, order="C")
         found[:, POSITION] = np.log(view_weights(positions))
@@ -93,19 +95,19 @@ class ClickModel:
 
     def logits(self, parameters: F32, inputs: F32) -> F32:
         """Return the log odds of a click. A missing input adds nothing."""
-        found = self._prior(inputs)
+        found = self._prior_logits(inputs)
         add_terms(inputs, self._columns, parameters, found)
         return found
 
     def probabilities(self, parameters: F32, inputs: F32) -> F32:
         return LOGISTIC.predictions(self.logits(parameters, inputs))
 
-    def examples(self, inputs: F32, clicks: F32) -> F32:
+    def training_samples(self, inputs: F32, clicks: F32) -> F32:
         """Return the push that trains the regression on some impressions."""
-        return examples_of(inputs, self._columns, self._prior(inputs), clicks, None)
+        return pack_examples(inputs, self._columns, self._prior_logits(inputs), clicks, None)
 
     @staticmethod
-    def deviations(listed: Listed) -> F64:
+    def logit_std_devs(listed: Candidates) -> F64:
         """Return the standard deviations of the candidates' log odds, which fall with events and views."""
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
         unseen = _UNSEEN_DEVIATION * max(math.log(_HIGH_RATE / listed.outcomes.mean_rate), 0)
@@ -113,6 +115,6 @@ class ClickModel:
         found += unseen / np.sqrt(1 + listed.outcomes.views[:-1] / _FIRST_VIEWS)
         return found[listed.places]
 
-    def _prior(self, inputs: F32) -> F32:
+    def _prior_logits(self, inputs: F32) -> F32:
         found: F32 = inputs @ self._weights
         return np.nan_to_num(inputs) @ self._weights if math.isnan(found @ found) else found

@@ -42,7 +42,7 @@ class EventWeights(LabelSpec):
     def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without an item or with an unknown type are rejected."""
         rows.reject(
-            _ids(rows, self.column) == MISSING_IDENTITY, _SUBJECT, self.column, "is missing"
+            _hash_ids(rows, self.column) == MISSING_IDENTITY, _SUBJECT, self.column, "is missing"
         )
         has_user, clicks = self.has_user(rows), self.clicks(rows)
         is_event = np.isnan(clicks)
@@ -51,7 +51,9 @@ class EventWeights(LabelSpec):
         if self.event is None:
             return np.where(has_user, np.float32(1), others)
         names = pa.array([name for name, _ in self.weights], pa.string())
-        is_type = _ids(rows, self.event)[:, None] == column_fids(np.uint64(0), names, rows.missing)
+        is_type = _hash_ids(rows, self.event)[:, None] == column_fids(
+            np.uint64(0), names, rows.missing
+        )
         problem = "has a value that is not in model.weights"
         rows.reject(has_user & ~is_type.any(axis=1), _SUBJECT, self.event, problem)
         weights = np.array([weight for _, weight in self.weights], np.float32)
@@ -60,9 +62,9 @@ class EventWeights(LabelSpec):
 
     def has_user(self, rows: InputRows) -> Bool:
         """Return a mask of the records that have a user or a guest."""
-        found: Bool = _ids(rows, self.user) != MISSING_IDENTITY
+        found: Bool = _hash_ids(rows, self.user) != MISSING_IDENTITY
         if self.guest is not None:
-            found |= _ids(rows, self.guest) != MISSING_IDENTITY
+            found |= _hash_ids(rows, self.guest) != MISSING_IDENTITY
         return found
 
     def clicks(self, rows: InputRows) -> F32:
@@ -77,7 +79,7 @@ class EventWeights(LabelSpec):
         column = self.click.column
         has_label = _has_value(rows, column)
         if has_label.any():
-            labels = self.click.extract(aside := rows.aside())
+            labels = self.click.extract(aside := rows.isolated_view())
             # More strings mean a missing number than a missing ID, such as NA.
             has_label[
                 [at for at, rejection in aside.rejections.items() if rejection.is_missing]
@@ -86,20 +88,20 @@ class EventWeights(LabelSpec):
             rows.rejections |= {
                 at: rejection for at, rejection in aside.rejections.items() if has_label[at]
             }
-        if rows.says(POSITION_COLUMN):
+        if rows.has_typed_column(POSITION_COLUMN):
             # Without this check, the impressions of a misspelled label would all count as positive events.
-            has_position = ~rows.numbers(POSITION_COLUMN, POSITION_COLUMN).missing
+            has_position = ~rows.numeric_column(POSITION_COLUMN, POSITION_COLUMN).missing_mask
             problem = f"is missing, but the record has a {POSITION_COLUMN}"
             rows.reject(has_position & ~has_label, "label", column, problem)
         return found
 
 
 def _has_value(rows: InputRows, column: str) -> Bool:
-    if not rows.says(column):
+    if not rows.has_typed_column(column):
         return np.zeros(rows.size, np.bool_)
-    found: Bool = _ids(rows, column) != MISSING_IDENTITY
+    found: Bool = _hash_ids(rows, column) != MISSING_IDENTITY
     return found
 
 
-def _ids(rows: InputRows, column: str) -> U64:
-    return column_fids(np.uint64(0), rows.identifiers(_SUBJECT, column), rows.missing)
+def _hash_ids(rows: InputRows, column: str) -> U64:
+    return column_fids(np.uint64(0), rows.id_column(_SUBJECT, column), rows.missing)

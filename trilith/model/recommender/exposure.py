@@ -18,21 +18,21 @@ from xxhash import xxh3_64_intdigest
 from trilith.model.features.entries import identities
 from trilith.model.fids import IDENTITY_BITS, is_anonymous
 from trilith.model.recommender.kernels.merges import COUNTS, ENTRY, FIRST, HISTORY_HEAD
-from trilith.model.recommender.requests import Requests, matches
+from trilith.model.recommender.requests import Requests, match_keys
 from trilith.model.recommender.tables import (
     HALF_LIVES_S,
     AddDecayed,
     AddToHistory,
     KeepBest,
     MoveHistories,
-    doubles,
-    entries_of,
+    as_float64,
     history_entries,
+    pack_entries,
     pair_identities,
 )
 from trilith.ps.merge_rules import EntryRule, Overwrite
 from trilith.ps.messages import StateUpdate
-from trilith.ps.state.tables import state_table
+from trilith.ps.state.tables import state_spec
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -68,8 +68,8 @@ class AddOutcomes(EntryRule):
     name, entry_width = "add views and clicks", 6
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
-        given = doubles(entries)
-        both = entries_of(given[:, 0].repeat(2), given[:, 1:].reshape(-1))
+        given = as_float64(entries)
+        both = pack_entries(given[:, 0].repeat(2), given[:, 1:].reshape(-1))
         AddDecayed().add(rows, np.add.outer(2 * places, (0, 1)).reshape(-1), both)
 
 
@@ -96,8 +96,8 @@ class Outcomes(NamedTuple):
     rows: F64
 
     @classmethod
-    def of(cls, rows: F32) -> Outcomes:
-        return cls(doubles(np.ascontiguousarray(rows)).reshape(-1, 2, _PART))
+    def from_rows(cls, rows: F32) -> Outcomes:
+        return cls(as_float64(np.ascontiguousarray(rows)).reshape(-1, 2, _PART))
 
     def take(self, places: I64) -> Outcomes:
         return Outcomes(self.rows.take(places, axis=0))
@@ -117,12 +117,12 @@ class Outcomes(NamedTuple):
         return float((clicks + 1) / (views + 100))
 
     @property
-    def arrived_s(self) -> F64:
+    def first_seen_s(self) -> F64:
         """The time of each item's first record, or -1."""
         return self.rows[:, 0, FIRST] - 1
 
 
-class Counted(NamedTuple):
+class ExposureUpdates(NamedTuple):
     """The result of counting a batch.
 
     items, outcomes: Its distinct items, and their new outcomes, followed by those of all items.
@@ -153,16 +153,16 @@ class Exposure:
     keeps_clicks: bool
 
     @classmethod
-    def of(cls, spec: FeatureSpec) -> Exposure | None:
+    def from_spec(cls, spec: FeatureSpec) -> Exposure | None:
         """Return the exposure of a model with embeddings, or None if its job has no selection rules."""
         if (rules := spec.selection) is None:
             return None
-        slots = {feature.name: feature.slot for feature in spec.with_fids}
+        slots = {feature.name: feature.slot for feature in spec.fid_features}
         users = () if rules.user is None else (slots[rules.user],)
         return cls(rules, slots[str(spec.recommended)], users, keeps_clicks=True)
 
     @classmethod
-    def of_feed(cls, state: RecommenderState) -> Exposure | None:
+    def for_feed(cls, state: RecommenderState) -> Exposure | None:
         """Return the exposure of a recommender, or None if it has no label."""
         if state.selection is None:
             return None
@@ -171,21 +171,21 @@ class Exposure:
         )
         return cls(state.selection, state.item_slot, users, keeps_clicks=False)
 
-    def tables(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
+    def table_specs(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
         """Return the state tables, given the TTL of each slot."""
         items = {self.item_slot: ttl_s[self.item_slot]}
         users = {slot: ttl_s[slot] or _VIEWS_TTL_S for slot in self.user_slots}
         width = HISTORY_HEAD + ENTRY * _VIEWED_ITEMS
         rule = MoveHistories() if len(users) > 1 else AddToHistory()
         return [
-            state_table(OUTCOMES, 4 * _PART, AddOutcomes(), items),
-            state_table(ARRIVALS, 8 * PAGE_ITEMS, KeepBest(), items),
-            *([state_table(VIEWS, width, rule, users)] if users else []),
-            *([state_table(CLICKED, 1, Overwrite(), users)] if users and self.keeps_clicks else []),
+            state_spec(OUTCOMES, 4 * _PART, AddOutcomes(), items),
+            state_spec(ARRIVALS, 8 * PAGE_ITEMS, KeepBest(), items),
+            *([state_spec(VIEWS, width, rule, users)] if users else []),
+            *([state_spec(CLICKED, 1, Overwrite(), users)] if users and self.keeps_clicks else []),
         ]
 
     @cached_property
-    def totals(self) -> U64:
+    def total_keys(self) -> U64:
         """The keys of two rows of @outcomes: that of all items, and one whose views are the arrivals so far."""
         return self.keys(_TOTALS_SALT, np.arange(2))
 
@@ -197,31 +197,31 @@ class Exposure:
         prefix = np.uint64(self.user_slots[0] << IDENTITY_BITS)
         return pair_identities(users, identities(items)) | prefix
 
-    def count(self, shown: Shown, pull: Pull, earlier: int = 0) -> Counted:
+    def count_impressions(self, shown: Shown, pull: Pull, earlier: int = 0) -> ExposureUpdates:
         """Count a batch that is not empty. At least `earlier` items have arrived before it."""
         items, first, places = np.unique(shown.items, return_index=True, return_inverse=True)
-        rows = pull({OUTCOMES: np.append(items, self.totals)})[OUTCOMES]
-        outcomes, entries = Outcomes.of(rows), shown.entries()
+        rows = pull({OUTCOMES: np.append(items, self.total_keys)})[OUTCOMES]
+        outcomes, entries = Outcomes.from_rows(rows), shown.entries()
         times_s = shown.event_ts_us[first] / _US
         # If only the item's shard has applied this batch, the item's row already has this batch's time.
-        is_new = (outcomes.arrived_s[:-2] < 0) | (outcomes.rows[:-2, 0, FIRST] == times_s + 1)
+        is_new = (outcomes.first_seen_s[:-2] < 0) | (outcomes.rows[:-2, 0, FIRST] == times_s + 1)
         new = np.flatnonzero(is_new & ~is_anonymous(items))
         new = new[np.argsort(first[new])]
         earlier = max(earlier, int(outcomes.views[-1]))
         pages = (earlier + np.arange(len(new))) // PAGE_ITEMS
-        listed = entries_of(identities(items[new]) + 1, times_s[new])
+        listed = pack_entries(identities(items[new]) + 1, times_s[new])
         arrivals = np.array([[times_s.max(), len(new), 0]]).view(np.float32)
-        keys = np.concatenate([shown.items, self.totals.repeat([len(entries), 1])])
+        keys = np.concatenate([shown.items, self.total_keys.repeat([len(entries), 1])])
         added = np.concatenate([entries, entries, arrivals])
         AddOutcomes().add(rows, np.append(places, np.full(len(places), len(items))), added[:-1])
         updates = {
             OUTCOMES: StateUpdate(keys, added),
             ARRIVALS: StateUpdate(self._page_keys(pages), listed),
         }
-        updates |= self._of_users(shown)
-        return Counted(updates, items, Outcomes.of(rows[:-1]), earlier + len(new))
+        updates |= self._user_state_updates(shown)
+        return ExposureUpdates(updates, items, Outcomes.from_rows(rows[:-1]), earlier + len(new))
 
-    def _of_users(self, shown: Shown) -> dict[str, StateUpdate]:
+    def _user_state_updates(self, shown: Shown) -> dict[str, StateUpdate]:
         if not self.user_slots:
             return {}
         is_known = ~is_anonymous(shown.users)
@@ -234,7 +234,7 @@ class Exposure:
             updates[CLICKED] = StateUpdate(keys, np.ones((len(keys), 1), np.float32))
         return updates
 
-    def arrivals(self, seeds: U64, count: int, pull: Pull) -> I64:
+    def sample_new_items(self, seeds: U64, count: int, pull: Pull) -> I64:
         """Return a sample of the `count` arrivals for each seed, as identities or -1. It favors new items."""
         last, keys = max(count - 1, 0) // PAGE_ITEMS, []
         for seed in seeds.tolist():
@@ -246,25 +246,25 @@ class Exposure:
                     for draw, power in zip(draws, _POWERS, strict=True)
                 ),
             ]
-        rows = doubles(pull({ARRIVALS: self._page_keys(np.array(keys))})[ARRIVALS])
+        rows = as_float64(pull({ARRIVALS: self._page_keys(np.array(keys))})[ARRIVALS])
         return rows[:, ::2].astype(np.int64).reshape(len(seeds), -1) - 1
 
     def _page_keys(self, pages: I64) -> U64:
         return (pages + (self.item_slot << IDENTITY_BITS | 1)).view(np.uint64)
 
-    def of_user(self, user: U64, items: U64, pull: Pull) -> tuple[F32, Bool]:
+    def user_exposure(self, user: U64, items: U64, pull: Pull) -> tuple[F32, Bool]:
         """Return the weight of one user's views of each item without a click, and a mask of the clicked items."""
         pulled = pull({VIEWS: user, CLICKED: self.clicked_keys(user, items)})
         viewed, is_clicked = (
-            Requests.of(user, np.zeros(1), pulled[VIEWS]),
+            Requests.from_rows(user, np.zeros(1), pulled[VIEWS]),
             pulled[CLICKED][:, 0] > 0,
         )
-        at, cells = matches(viewed.items[0], identities(items))
+        at, cells = match_keys(viewed.items[0], identities(items))
         ignored = np.zeros(len(items), np.float32)
         ignored[at] = (viewed.counts * viewed.weights)[0, cells] * ~is_clicked[at]
         return ignored, is_clicked
 
-    def are_on_trial(self, outcomes: Outcomes) -> Bool:
+    def trial_mask(self, outcomes: Outcomes) -> Bool:
         """Return a mask of the items on trial. The last row must be that of all items, and is left out."""
         views = self.rules.trial_views or min(
             max(_TRIAL_CLICKS / outcomes.mean_rate, 1), _MOST_TRIAL_VIEWS
@@ -274,5 +274,5 @@ class Exposure:
 
 
 def arrival_count(row: F32) -> int:
-    """Return the number of all arrivals, given the second row of Exposure.totals."""
-    return int(doubles(row)[0, _PART - 1])
+    """Return the number of all arrivals, given the second row of Exposure.total_keys."""
+    return int(as_float64(row)[0, _PART - 1])

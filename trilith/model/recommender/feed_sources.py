@@ -13,8 +13,12 @@ from trilith.model.batch import FidColumn
 from trilith.model.features.attributes import Attributes
 from trilith.model.features.entries import identities
 from trilith.model.fids import is_anonymous
-from trilith.model.recommender.attribute_source import known_values, owners_of, stored_values
-from trilith.model.recommender.candidates import CandidateSource, ClickInput, Support
+from trilith.model.recommender.attribute_source import (
+    distinct_values,
+    example_indices,
+    stored_values,
+)
+from trilith.model.recommender.candidates import CandidateSource, ClickInput, SourceSupport
 from trilith.model.recommender.exposure import (
     ARRIVALS_READ,
     OUTCOMES,
@@ -23,13 +27,13 @@ from trilith.model.recommender.exposure import (
 )
 from trilith.model.recommender.kernels.feed import (
     SMOOTHING,
-    first_unseen,
-    write_ignored,
-    write_rates,
+    write_click_rates,
+    write_first_unseen,
+    write_ignored_view_inputs,
 )
 from trilith.model.recommender.kernels.merges import COUNTS
-from trilith.model.recommender.tables import BEST_ITEMS, HALF_LIVES_S, PROMISING, entries_of
-from trilith.ps.merge_rules import words_of
+from trilith.model.recommender.tables import BEST_ITEMS, HALF_LIVES_S, PROMISING, pack_entries
+from trilith.ps.merge_rules import as_uint32
 from trilith.ps.messages import StateUpdate
 
 if TYPE_CHECKING:
@@ -38,7 +42,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U64
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Pull
-    from trilith.model.recommender.candidates import Listed, Pool
+    from trilith.model.recommender.candidates import CandidatePool, Candidates
     from trilith.model.recommender.exposure import Shown
     from trilith.model.recommender.requests import FeedRequests, Requests
     from trilith.model.recommender.tables import RecommenderState
@@ -67,7 +71,7 @@ class FeedSource(CandidateSource):
 
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
-        if (exposure := Exposure.of_feed(state)) is not None:
+        if (exposure := Exposure.for_feed(state)) is not None:
             self.exposure: Exposure = exposure
             self.click_inputs = tuple(self._click_inputs())
 
@@ -79,30 +83,30 @@ class FeedSource(CandidateSource):
         del feedback
         return {}
 
-    def most(self, requests: Requests, k: int) -> int:
+    def max_candidates(self, requests: Requests, k: int) -> int:
         del requests, k
         return 0
 
-    def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> Pull:
+    def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> Pull:
         del requests, k, pool
         return pull
 
 
-def _of_feed(requests: Requests) -> FeedRequests:
-    assert requests.feed is not None  # noqa: S101  # see Retrieval.in_feed()
+def _require_feed(requests: Requests) -> FeedRequests:
+    assert requests.feed is not None  # noqa: S101  # see Retrieval.with_feed_inputs()
     return requests.feed
 
 
 # All requests between two model versions read the same lists.
 @lru_cache(maxsize=4)
-def _by_score(lists: bytes) -> I64:
+def _items_by_score(lists: bytes) -> I64:
     """Return the identities in rows of the @promising table, best first."""
     listed = np.frombuffer(lists).reshape(-1, 2)
     listed = listed[listed[:, 0] > 0]
     return np.asarray(listed[np.argsort(-listed[:, 1], kind="stable"), 0] - 1, np.int64)
 
 
-class Promising(FeedSource):
+class HighCtrItems(FeedSource):
     """The items with the highest click rates that the user has not been shown."""
 
     name = "promising"
@@ -126,28 +130,30 @@ class Promising(FeedSource):
         items = identities(feedback.items[at])
         return {
             PROMISING: StateUpdate(
-                self.state.promising_keys[items % 2], entries_of(items + 1, scores)
+                self.state.promising_keys[items % 2], pack_entries(items + 1, scores)
             )
         }
 
-    def most(self, requests: Requests, k: int) -> int:
+    def max_candidates(self, requests: Requests, k: int) -> int:
         del requests
         return min(max(self._LIMIT, 2 * k), 2 * BEST_ITEMS)
 
-    def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> Pull:
-        feed = _of_feed(requests)
-        best = _by_score(feed.promising.tobytes())
+    def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> Pull:
+        feed = _require_feed(requests)
+        best = _items_by_score(feed.promising.tobytes())
         offered = np.empty((len(requests), len(best)), np.int64)
-        first_unseen(words_of(feed.views), feed.views.shape[1], best, offered.reshape(-1))
-        pool.add(offered, self.most(requests, k))
+        write_first_unseen(as_uint32(feed.views), feed.views.shape[1], best, offered.reshape(-1))
+        pool.add(offered, self.max_candidates(requests, k))
         return pull
 
-    def describe(self, requests: Requests, listed: Listed, proposed: Pull, out: F32) -> Support:
+    def write_features(
+        self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
+    ) -> SourceSupport:
         del requests, proposed
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
         rows, mean = listed.outcomes.rows.reshape(-1), listed.outcomes.mean_rate
         out[0] = math.log(mean)
-        write_rates(rows, HALF_LIVES_S, np.array([mean]), listed.places, out[2:].reshape(-1))
+        write_click_rates(rows, HALF_LIVES_S, np.array([mean]), listed.places, out[2:].reshape(-1))
         # The fewer outside events an item has, the more its click rate tells.
         ever, own = (
             out[1 + len(_HALF_LIVES)],
@@ -156,7 +162,7 @@ class Promising(FeedSource):
         out[1] = ever * np.minimum(own, 1)[listed.places]
         # An item is promising rather than popular if it has twice the clicks that it should, and these are few.
         is_promising = (ever > _TWICE) & (out[-1] < 1)
-        return Support(is_promising * np.float32(4 / (listed.totals[-1] + 10)))
+        return SourceSupport(is_promising * np.float32(4 / (listed.totals[-1] + 10)))
 
 
 class NewItems(FeedSource):
@@ -167,21 +173,23 @@ class NewItems(FeedSource):
     def _click_inputs(self) -> Iterator[ClickInput]:
         yield ClickInput("has no events")
 
-    def most(self, requests: Requests, k: int) -> int:
+    def max_candidates(self, requests: Requests, k: int) -> int:
         del requests, k
         return ARRIVALS_READ
 
-    def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> Pull:
+    def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> Pull:
         del k
-        feed = _of_feed(requests)
-        pool.add(self.exposure.arrivals(feed.seeds, feed.arrivals, pull), ARRIVALS_READ)
+        feed = _require_feed(requests)
+        pool.add(self.exposure.sample_new_items(feed.seeds, feed.arrivals, pull), ARRIVALS_READ)
         return pull
 
-    def describe(self, requests: Requests, listed: Listed, proposed: Pull, out: F32) -> Support:
+    def write_features(
+        self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
+    ) -> SourceSupport:
         del requests, proposed
         out[0] = listed.counts[listed.places, -1] == 0
         # This exceeds the popularity of an item without events.
-        return Support(out[0] * np.float32(0.05 / (listed.totals[COUNTS] + 10)))
+        return SourceSupport(out[0] * np.float32(0.05 / (listed.totals[COUNTS] + 10)))
 
 
 class IgnoredViews(FeedSource):
@@ -193,16 +201,20 @@ class IgnoredViews(FeedSource):
         yield ClickInput("ignored views", -self.exposure.rules.demotion)
         yield from map(ClickInput, ("ignored views 1d", "views of the user"))
 
-    def describe(self, requests: Requests, listed: Listed, proposed: Pull, out: F32) -> Support:
+    def write_features(
+        self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
+    ) -> SourceSupport:
         del proposed
-        views, clicks = _of_feed(requests).views, np.zeros(len(listed.items), np.int64)
+        views, clicks = _require_feed(requests).views, np.zeros(len(listed.items), np.int64)
         if self.state.repeats:
             owners, ages = np.nonzero(requests.items >= 0)
             had, candidates = listed.find(owners, requests.items[owners, ages])
             clicks[candidates] = requests.counts[owners[had], ages[had]]
         pairs = listed.requests, listed.items, clicks
-        write_ignored(words_of(views), views.shape[1], requests.now_s, *pairs, out.reshape(-1))
-        return Support(np.zeros(len(clicks), np.float32))
+        write_ignored_view_inputs(
+            as_uint32(views), views.shape[1], requests.now_s, *pairs, out.reshape(-1)
+        )
+        return SourceSupport(np.zeros(len(clicks), np.float32))
 
 
 class Affinities(FeedSource):
@@ -225,13 +237,13 @@ class Affinities(FeedSource):
                 yield ClickInput(f"click rate of {name}{among}", 0.3)
         yield from (ClickInput(f"value of {attribute.name}") for attribute in self.state.numbers)
 
-    def _keys(self, values: Sequence[FidColumn], contexts: U64) -> list[tuple[I64, U64]]:
+    def _input_row_keys(self, values: Sequence[FidColumn], contexts: U64) -> list[tuple[I64, U64]]:
         """Return the rows of each input, with the example of each. `values` has the item and its attributes."""
         salts = [0, *(attribute.salt for attribute in self._attributes)]
         found = []
         for context in (np.zeros(len(contexts), np.uint64), *contexts.T):
             for column, salt in zip(values, salts, strict=True):
-                owners = owners_of(column)
+                owners = example_indices(column)
                 keys = self.exposure.keys(
                     context[owners] ^ np.uint64(salt), identities(column.fids)
                 )
@@ -242,15 +254,20 @@ class Affinities(FeedSource):
         batch, shown = feedback.batch, feedback.shown
         at = np.flatnonzero((shown.views + shown.clicks > 0) & ~is_anonymous(shown.items))
         values = [
-            known_values(batch.columns[attribute.name].take(at)) for attribute in self._attributes
+            distinct_values(batch.columns[attribute.name].take(at))
+            for attribute in self._attributes
         ]
-        rows = self._keys([FidColumn(shown.items[at]), *values], self.state.contexts_in(batch)[at])
+        rows = self._input_row_keys(
+            [FidColumn(shown.items[at]), *values], self.state.context_fids(batch)[at]
+        )
         if not rows:
             return {}
         owners, keys = map(np.concatenate, zip(*rows, strict=True))
         return {OUTCOMES: StateUpdate(keys, shown.entries()[at[owners]])}
 
-    def describe(self, requests: Requests, listed: Listed, proposed: Pull, out: F32) -> Support:
+    def write_features(
+        self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
+    ) -> SourceSupport:
         pull, state, rates = proposed, self.state, len(out) - len(self.state.numbers)
         for row, attribute in zip(out[rates:], state.numbers, strict=True):
             stored = pull({Attributes.table: state.item_fids(listed.distinct ^ attribute.salt)})
@@ -263,17 +280,19 @@ class Affinities(FeedSource):
             )
             values = [FidColumn(listed.items.view(np.uint64))]
             values += [column.take(listed.places) for column in stored_]
-            rows = self._keys(values, _of_feed(requests).contexts[listed.requests])
-            out[:rates] = self._lifts(listed, rows, len(values), pull)
-        return Support(np.zeros(len(listed.items), np.float32))
+            rows = self._input_row_keys(values, _require_feed(requests).contexts[listed.requests])
+            out[:rates] = self._log_click_lifts(listed, rows, len(values), pull)
+        return SourceSupport(np.zeros(len(listed.items), np.float32))
 
-    def _lifts(
-        self, listed: Listed, rows: list[tuple[I64, U64]], per_context: int, pull: Pull
+    def _log_click_lifts(
+        self, listed: Candidates, rows: list[tuple[I64, U64]], per_context: int, pull: Pull
     ) -> list[F64]:
         """Return the logarithm of clicks over expected clicks for each input. Each context has `per_context` of them."""
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
         own, mean, size = listed.outcomes, listed.outcomes.mean_rate, len(listed.items)
-        pulled = Outcomes.of(pull({OUTCOMES: np.concatenate([keys for _, keys in rows])})[OUTCOMES])
+        pulled = Outcomes.from_rows(
+            pull({OUTCOMES: np.concatenate([keys for _, keys in rows])})[OUTCOMES]
+        )
         # Without a context, the mean rate is expected. With one, the rate without it is.
         rates = [((own.clicks + SMOOTHING) / (own.views + SMOOTHING / mean))[listed.places]]
         found, begin = [], 0

@@ -41,7 +41,7 @@ _MOST_EVENTS = 10_000
 
 
 @dataclass(frozen=True, slots=True)
-class Logins:
+class LoginChanges:
     """What a batch's guests change, before its events are counted.
 
     owners: The user or guest under whom each event is logged. updates: The changes by table.
@@ -50,10 +50,10 @@ class Logins:
     owners: U64
     updates: dict[str, StateUpdate]
 
-    def applied(self, pull: Pull) -> Pull:
+    def wrap_pull(self, pull: Pull) -> Pull:
         """Wrap `pull` so that it returns the histories as they are after the logins."""
 
-        def pulled(wanted: Mapping[str, U64]) -> Mapping[str, F32]:
+        def pull_with_moves(wanted: Mapping[str, U64]) -> Mapping[str, F32]:
             rows, moves = pull(wanted), self.updates[USERS]
             if len(fids := wanted.get(USERS, moves.fids[:0])) and len(moves.fids):
                 order = np.argsort(fids)
@@ -62,9 +62,9 @@ class Logins:
                 MoveHistories().add(rows[USERS], places[own], moves.rows[own])
             return rows
 
-        return pulled
+        return pull_with_moves
 
-    def before(self, updates: dict[str, StateUpdate]) -> dict[str, StateUpdate]:
+    def prepend_to(self, updates: dict[str, StateUpdate]) -> dict[str, StateUpdate]:
         """Return these updates followed by those of the batch's events."""
         both = dict(updates)
         for table, own in self.updates.items():
@@ -77,9 +77,9 @@ class Logins:
         return both
 
 
-def logins_of(
+def login_changes(
     state: RecommenderState, batch: Batch, users: U64, guests: U64, items: U64, pull: Pull
-) -> Logins:
+) -> LoginChanges:
     """Return the changes for a batch's guests. Each record with both IDs moves what its guest has gathered."""
     assert batch.labels is not None  # noqa: S101  # it is a training batch
     has_user, own = ~is_anonymous(users), np.flatnonzero(~is_anonymous(guests))
@@ -117,7 +117,7 @@ def logins_of(
         numbers = earlier + np.arange(len(logged)) - np.searchsorted(guests[logged], guests[logged])
         rows = (identities(items[logged]) + 1).view(np.float32).reshape(-1, 2)
         updates[TRAILS] = StateUpdate(state.seen_keys(guests[logged], numbers), rows)
-    return Logins(owners, updates)
+    return LoginChanges(owners, updates)
 
 
 def guest_items(
@@ -132,12 +132,12 @@ def guest_items(
     rows = pull({TRAILS: state.seen_keys(guests[at], numbers)})[TRAILS]
     logged = rows.view(np.int64)[:, 0] - 1
     # Concurrent workers can give two events one number, so the history's own items are added.
-    owners, entries = _entries(words)
+    owners, entries = _flatten_histories(words)
     listed = (entries[:, 2].astype(np.int64) & HIGH_BITS) << 32 | entries[:, 1]
     return np.append(at[logged >= 0], owners), np.append(logged[logged >= 0], listed)
 
 
-def _entries(histories: np.ndarray) -> tuple[I64, np.ndarray]:
+def _flatten_histories(histories: np.ndarray) -> tuple[I64, np.ndarray]:
     """Return the entries of histories (uint32), oldest first, and the history of each."""
     size = (histories.shape[1] - HISTORY_HEAD) // ENTRY
     entries = histories[:, HISTORY_HEAD:].reshape(len(histories), size, ENTRY)[:, ::-1]
@@ -147,7 +147,7 @@ def _entries(histories: np.ndarray) -> tuple[I64, np.ndarray]:
 
 def history_moves(histories: np.ndarray, guests: U64, users: U64) -> StateUpdate:
     """Return the entries for MoveHistories that move the guests' histories (uint32) to the users."""
-    at, entries = _entries(histories)
+    at, entries = _flatten_histories(histories)
     removals = entries.copy()
     removals[:, 2] = MoveHistories.REMOVE
     counts = np.bincount(at, entries[:, 2] >> COUNT_SHIFT & BYTE, len(histories))

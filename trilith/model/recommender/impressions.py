@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.columns.packed import packed_name
-from trilith.model.features.counted import read_packed
+from trilith.model.features.counted import read_packed_values
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -32,19 +32,19 @@ class ImpressionReader:
         """The columns that are read if the records have them."""
         return (POSITION_COLUMN, packed_name(self.inputs)) if self.inputs else (POSITION_COLUMN,)
 
-    def none(self, size: int) -> F32:
+    def blank_values(self, size: int) -> F32:
         """Return the values of records that are no impressions."""
         return np.full((size, INPUTS + len(self.inputs)), np.nan, np.float32)
 
     def extract(self, rows: InputRows, clicks: F32 | np.float32) -> F32:
         """Return float32[n, INPUTS + any]. An impression without a position counts as the first of its slate."""
-        found = self.none(rows.size)
+        found = self.blank_values(rows.size)
         found[:, POSITION], found[:, CLICK] = 0, clicks
-        if rows.says(POSITION_COLUMN):
-            positions = rows.numbers(POSITION_COLUMN, POSITION_COLUMN)
+        if rows.has_typed_column(POSITION_COLUMN):
+            positions = rows.numeric_column(POSITION_COLUMN, POSITION_COLUMN)
             is_valid = (positions.values >= 0) & (positions.values <= _LARGEST_POSITION)
             problem = "is not a position; count from 0"
-            rows.reject(~(is_valid | positions.missing), "selection", POSITION_COLUMN, problem)
+            rows.reject(~(is_valid | positions.missing_mask), "selection", POSITION_COLUMN, problem)
             found[is_valid, POSITION] = positions.values[is_valid]
-        read_packed(rows, self.inputs, found[:, INPUTS:])
+        read_packed_values(rows, self.inputs, found[:, INPUTS:])
         return found

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.recommender.candidates import Input
+    from trilith.model.recommender.candidates import RankerInput
 
 RANKER = "ranker"
 # The requests of one optimizer step.
@@ -35,11 +35,11 @@ class Ranker:
     row is the output layer, and the second the hidden layer's bias.
     """
 
-    def __init__(self, inputs: Sequence[Input]) -> None:
+    def __init__(self, inputs: Sequence[RankerInput]) -> None:
         self._names = [feature.name for feature in inputs]
         self._is_optional = np.array([False, False, *(feature.is_optional for feature in inputs)])
         settings = np.array([feature[1:4] for feature in inputs], np.float32)
-        self._floors, self._middles, self._scales = settings.T[:, :, None]
+        self._floors, self._centers, self._scales = settings.T[:, :, None]
 
     def dense_shape(self, seed: int) -> DenseShape:
         initial = np.zeros((2 + len(self._names), 2, _HIDDEN + 1), np.float32)
@@ -57,7 +57,7 @@ class Ranker:
         raw = x[1:]
         raw += self._floors
         np.log2(raw, out=raw)
-        raw -= self._middles
+        raw -= self._centers
         raw /= self._scales
         x[0] = 1
 
@@ -82,7 +82,7 @@ class Ranker:
                 slopes = softmax(scores[own], bounds - bounds[0])
                 slopes[targets[part][is_found] - bounds[0]] -= 1
                 slopes *= np.repeat(weights[part] * is_found, np.diff(bounds))
-                self._step(parameters, x[:, own], hidden, slopes)
+                self._adagrad_step(parameters, x[:, own], hidden, slopes)
         return scores
 
     def _forward(self, parameters: F32, x: F32) -> tuple[F32, F32]:
@@ -90,7 +90,7 @@ class Ranker:
         hidden = np.maximum(both[:_HIDDEN], 0, out=both[:_HIDDEN])
         return parameters[0, :_HIDDEN] @ hidden + both[_HIDDEN], both
 
-    def _step(self, parameters: F32, x: F32, both: F32, slopes: F32) -> None:
+    def _adagrad_step(self, parameters: F32, x: F32, both: F32, slopes: F32) -> None:
         """Apply one AdaGrad step. `both` is the result of _forward(), and is overwritten."""
         weights, squares = parameters[:, : _HIDDEN + 1], parameters[:, _HIDDEN + 1 :]
         gradient = np.zeros_like(weights)

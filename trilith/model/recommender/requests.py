@@ -9,13 +9,13 @@ import numpy as np
 
 from trilith.model.recommender.kernels import merges
 from trilith.model.recommender.kernels.inputs import decode_histories
-from trilith.model.recommender.tables import weights_of
-from trilith.ps.merge_rules import words_of
+from trilith.model.recommender.tables import decode_weights
+from trilith.ps.merge_rules import as_uint32
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U64
 
-_WEIGHTS = weights_of(np.arange(merges.BYTE + 1))
+_WEIGHTS = decode_weights(np.arange(merges.BYTE + 1))
 
 
 class FeedRequests(NamedTuple):
@@ -55,9 +55,9 @@ class Requests:
     version: object = None
 
     @classmethod
-    def of(cls, users: U64, now_s: F64, histories: F32, version: object = None) -> Self:
+    def from_rows(cls, users: U64, now_s: F64, histories: F32, version: object = None) -> Self:
         """Decode the users' rows of the @users table."""
-        words = words_of(histories)
+        words = as_uint32(histories)
         r, width = histories.shape
         # Two columns remain even for short histories, for the pauses between the latest events.
         most = max([2, *words[merges.HISTORY_USED :: width].tolist()])
@@ -73,7 +73,7 @@ class Requests:
     def __len__(self) -> int:
         return len(self.users)
 
-    def had(self, *, repeats: bool) -> I64:
+    def excluded_items(self, *, repeats: bool) -> I64:
         """Return the history's items that are not recommended, with -1 for the others.
 
         If users repeat items, these are only the latest item and those with the request's own time.
@@ -85,7 +85,7 @@ class Requests:
         return np.where(is_present, self.items, -1)
 
 
-def matches(keys: I64, wanted: I64) -> tuple[I64, I64]:
+def match_keys(keys: I64, wanted: I64) -> tuple[I64, I64]:
     """Return the indices of the wanted numbers that are among the keys, and the indices of those keys."""
     if not len(keys):
         return keys, keys

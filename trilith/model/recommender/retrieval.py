@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import IDENTITY_MASK
-from trilith.model.recommender.candidates import Listed, Pool
+from trilith.model.recommender.candidates import CandidatePool, Candidates
 from trilith.model.recommender.clicks import ClickModel
 from trilith.model.recommender.exposure import OUTCOMES, VIEWS, Exposure, Outcomes, arrival_count
 from trilith.model.recommender.kernels.merges import FIRST
@@ -20,29 +20,29 @@ from trilith.model.recommender.tables import (
     ITEMS,
     PROMISING,
     SEEN,
-    doubles,
-    hiding_ids,
-    joined_histories,
+    as_float64,
+    hidden_item_fids,
+    merge_histories,
     pair_identities,
 )
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.features.enricher import Pull
-    from trilith.model.recommender.candidates import Support
+    from trilith.model.recommender.candidates import SourceSupport
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.tables import RecommenderState
 
 
-class Retrieved(NamedTuple):
+class RetrievedCandidates(NamedTuple):
     """The candidates of some requests, with the ranker's scaled inputs `x` and each source's support.
 
-    feed_x, related: In a feed, the inputs of all sources, of which `x` is a view, and ClickModel.related().
+    feed_x, related: In a feed, the inputs of all sources, of which `x` is a view, and ClickModel.relatedness().
     """
 
-    listed: Listed
+    listed: Candidates
     x: F32
-    supports: list[Support]
+    supports: list[SourceSupport]
     feed_x: F32
     related: F32
 
@@ -62,13 +62,13 @@ class Retrieval:
         ]
         inputs = [feature for source in self.sources for feature in source.inputs]
         self.ranker = Ranker(inputs)
-        self.exposure = Exposure.of_feed(state)
+        self.exposure = Exposure.for_feed(state)
         self.clicks = None if self.exposure is None else ClickModel(self.sources)
         # The rows of the ranker's inputs come first.
-        self._ranked = 1 + len(inputs)
+        self._ranker_row_count = 1 + len(inputs)
         ranked = np.cumsum([1, *(len(source.inputs) for source in self.sources)]).tolist()
         others = np.cumsum(
-            [self._ranked, *(len(source.click_inputs) for source in self.sources)]
+            [self._ranker_row_count, *(len(source.click_inputs) for source in self.sources)]
         ).tolist()
         self._width = others[-1]
         self._rows = [
@@ -76,13 +76,13 @@ class Retrieval:
             for at, source in enumerate(self.sources)
         ]
         self._lookups = LookupBuilder({})
-        self._all = state.named_key("all")
+        self._totals_key = state.named_key("all")
 
-    def events(self, pull: Pull) -> float:
+    def total_event_weight(self, pull: Pull) -> float:
         """Return the total weight of all events so far."""
-        return float(doubles(pull({ITEMS: self._all})[ITEMS])[0, -1])
+        return float(as_float64(pull({ITEMS: self._totals_key})[ITEMS])[0, -1])
 
-    def in_feed(
+    def with_feed_inputs(
         self,
         requests: Requests,
         contexts: U64,
@@ -98,9 +98,9 @@ class Retrieval:
             return requests
         users = requests.users if guests is None else np.concatenate([requests.users, guests])
         rows = pull(
-            {VIEWS: users, PROMISING: self.state.promising_keys, OUTCOMES: exposure.totals[1:]}
+            {VIEWS: users, PROMISING: self.state.promising_keys, OUTCOMES: exposure.total_keys[1:]}
         )
-        views = rows[VIEWS] if guests is None else joined_histories(rows[VIEWS])
+        views = rows[VIEWS] if guests is None else merge_histories(rows[VIEWS])
         if seeds is None:
             seeds = pair_identities(users, requests.now_s.astype(np.int64))
         arrivals = arrival_count(rows[OUTCOMES])
@@ -116,68 +116,70 @@ class Retrieval:
         excluded: I64 | None = None,
         extra: I64 | None = None,
         include_had: bool = False,
-    ) -> Retrieved:
+    ) -> RetrievedCandidates:
         """Return the candidates for the top k of each request.
 
         excluded, extra: More items to leave out, and to consider: identities, int64[r, any], or -1.
         include_had: Whether to keep the items that the users have had.
         """
         none = np.empty((len(requests), 0), np.int64)
-        had = none if include_had else requests.had(repeats=self.state.repeats)
+        had = none if include_had else requests.excluded_items(repeats=self.state.repeats)
         extra = none if extra is None else extra
-        most = extra.shape[1] + sum(source.most(requests, k) for source in self.sources)
+        most = extra.shape[1] + sum(source.max_candidates(requests, k) for source in self.sources)
         excluded = had if excluded is None else np.concatenate([had, excluded], axis=1)
-        pool = Pool(len(requests), most, excluded)
+        pool = CandidatePool(len(requests), most, excluded)
         if extra.size:
             pool.add(extra, extra.shape[1])
         proposed = [source.propose(requests, k, pool, pull) for source in self.sources]
-        listed = self._listed(requests, pool, pull, include_had=include_had)
+        listed = self._list_eligible(requests, pool, pull, include_had=include_had)
         x = np.empty((self._width, len(listed.items)), np.float32)
         supports = [
-            source.describe(requests, listed, own, x[rows])
+            source.write_features(requests, listed, own, x[rows])
             for source, own, rows in zip(self.sources, proposed, self._rows, strict=True)
         ]
-        ranked = x[: self._ranked]
-        related = ranked[0] if self.clicks is None else self.clicks.related(ranked[1:])
+        ranked = x[: self._ranker_row_count]
+        related = ranked[0] if self.clicks is None else self.clicks.relatedness(ranked[1:])
         self.ranker.scale(ranked)
-        return Retrieved(listed, ranked, supports, x, related)
+        return RetrievedCandidates(listed, ranked, supports, x, related)
 
-    def click_inputs(self, found: Retrieved, next_event: F32) -> F32:
+    def click_inputs(self, found: RetrievedCandidates, next_event: F32) -> F32:
         """Return the click model's inputs for the candidates of a feed, given the ranker's scores."""
         assert self.clicks is not None  # noqa: S101  # the caller has a feed
         return self.clicks.inputs(found.listed, found.feed_x, found.related, next_event)
 
-    def are_hidden(self, users: U64, items: I64, pull: Pull) -> Bool:
+    def hidden_mask(self, users: U64, items: I64, pull: Pull) -> Bool:
         """Return whether each item was hidden by its user, or by the only given user. Needs `state.hides`."""
-        return pull({SEEN: self.state.seen_keys(hiding_ids(users), items)})[SEEN][:, 0] > 0
+        return pull({SEEN: self.state.seen_keys(hidden_item_fids(users), items)})[SEEN][:, 0] > 0
 
-    def _listed(self, requests: Requests, pool: Pool, pull: Pull, *, include_had: bool) -> Listed:
+    def _list_eligible(
+        self, requests: Requests, pool: CandidatePool, pull: Pull, *, include_had: bool
+    ) -> Candidates:
         """Flatten the pool, without the items that are expired, hidden, or seen before the users' histories."""
         most = pool.items.shape[1]
         [cells] = (np.arange(most) < pool.counts[:, None]).ravel().nonzero()
         items, owners = pool.items.take(cells), cells // most
         fids, places = self._lookups.unique(self.state.item_fids(items))
-        wanted = {ITEMS: np.concatenate([fids, self._all])}
+        wanted = {ITEMS: np.concatenate([fids, self._totals_key])}
         if (exposure := self.exposure) is not None:
-            wanted[OUTCOMES] = np.concatenate([fids, exposure.totals[:1]])
+            wanted[OUTCOMES] = np.concatenate([fids, exposure.total_keys[:1]])
         doubtful = cells[:0]
         if not (include_had or self.state.repeats) and (has_more := requests.forgotten > 0).any():
             doubtful = np.flatnonzero(has_more[owners])
             wanted[SEEN] = self.state.seen_keys(requests.users[owners[doubtful]], items[doubtful])
         pulled = pull(wanted)
-        counts = doubles(pulled[ITEMS])
+        counts = as_float64(pulled[ITEMS])
         is_kept = (counts[:, FIRST] > 0)[places]
         if len(doubtful):
             is_kept[doubtful] &= pulled[SEEN][:, 0] == 0
         if self.state.hides:
-            is_kept &= ~self.are_hidden(requests.users[owners], items, pull)
+            is_kept &= ~self.hidden_mask(requests.users[owners], items, pull)
         if not is_kept.all():
             items, owners, cells, places = (
                 array[is_kept] for array in (items, owners, cells, places)
             )
         offsets = owners.searchsorted(np.arange(len(requests) + 1))
         distinct = (fids & np.uint64(IDENTITY_MASK)).astype(np.int64)
-        outcomes = None if exposure is None else Outcomes.of(pulled[OUTCOMES])
-        return Listed(
+        outcomes = None if exposure is None else Outcomes.from_rows(pulled[OUTCOMES])
+        return Candidates(
             items, owners, cells, offsets, distinct, places, counts[:-1], counts[-1], outcomes
         )

@@ -20,9 +20,9 @@ from trilith.model.recommender.tables import (
     HALF_LIVES_S,
     AddDecayed,
     AddToHistory,
-    doubles,
-    entries_of,
+    as_float64,
     history_entries,
+    pack_entries,
 )
 from trilith.ps.messages import StateUpdate
 from trilith.ps.shard.digest import DRAWN, HAD
@@ -66,7 +66,7 @@ class RetrievalLog(ABC):
 
 
 @dataclass(frozen=True)
-class HadItems(RetrievalLog):
+class UserItemLog(RetrievalLog):
     """The latest distinct items of each user. A history feature holds fewer if the user repeats items."""
 
     item: FidFeature
@@ -80,11 +80,11 @@ class HadItems(RetrievalLog):
         return f"{HAD}-{max(history.last for history in self.histories)}"
 
     @classmethod
-    def of(cls, spec: FeatureSpec) -> HadItems | None:
+    def from_spec(cls, spec: FeatureSpec) -> UserItemLog | None:
         """Return the log for the histories of the recommended item, or None if there are none."""
         own = (feature for feature in spec.features if isinstance(feature, History))
         histories = tuple(history for history in own if history.of == spec.recommended)
-        return cls(_item(spec), histories) if histories else None
+        return cls(_item_feature(spec), histories) if histories else None
 
     @property
     def width(self) -> int:
@@ -105,11 +105,11 @@ class HadItems(RetrievalLog):
         entries = history_entries(items, times_s // _US, np.ones(len(rows), np.float32))
         return StateUpdate(users[is_known], entries)
 
-    def of_user(self, batch: Batch, row: int, pull: Pull) -> U64:
+    def user_items(self, batch: Batch, row: int, pull: Pull) -> U64:
         """Return the feature IDs of the items that the user of one example has had."""
         users = np.array([batch.columns[history.by].fids[row] for history in self.histories])
         stored = np.ascontiguousarray(pull({self.table: users})[self.table])
-        items = Requests.of(users, np.zeros(len(users)), stored).items
+        items = Requests.from_rows(users, np.zeros(len(users)), stored).items
         found = np.concatenate(
             [own[: f.last] for own, f in zip(items, self.histories, strict=True)]
         )
@@ -117,7 +117,7 @@ class HadItems(RetrievalLog):
 
 
 @dataclass(frozen=True)
-class DrawnShares(RetrievalLog):
+class SamplingShares(RetrievalLog):
     """Decayed counts that estimate each item's share of the records from which negatives are drawn.
 
     A model that trains on such negatives learns log(P(item | user) / (per_record * share)).
@@ -134,9 +134,9 @@ class DrawnShares(RetrievalLog):
         return DRAWN
 
     @classmethod
-    def of(cls, spec: FeatureSpec) -> DrawnShares | None:
+    def from_spec(cls, spec: FeatureSpec) -> SamplingShares | None:
         """Return the log, or None unless the job draws negatives among the items that it recommends."""
-        return None if spec.drawn is None else cls(_item(spec), *spec.drawn)
+        return None if spec.drawn is None else cls(_item_feature(spec), *spec.drawn)
 
     @property
     def width(self) -> int:
@@ -147,19 +147,21 @@ class DrawnShares(RetrievalLog):
         return (self.item.name,)
 
     @property
-    def _all(self) -> np.uint64:
+    def _total_key(self) -> np.uint64:
         """The key of the counts of all items."""
         return missing_fid(slot_prefix(self.item.name, self.item.slot))
 
     def update(self, batch: Batch, rows: I64) -> StateUpdate:
-        entries = entries_of(batch.event_ts_us[rows] / _US, np.ones(len(rows)))
-        keys = np.append(batch.columns[self.item.name].fids[rows], np.full(len(rows), self._all))
+        entries = pack_entries(batch.event_ts_us[rows] / _US, np.ones(len(rows)))
+        keys = np.append(
+            batch.columns[self.item.name].fids[rows], np.full(len(rows), self._total_key)
+        )
         return StateUpdate(keys, np.concatenate([entries, entries]))
 
-    def offsets(self, items: U64, pull: Pull) -> F32:
+    def logit_offsets(self, items: U64, pull: Pull) -> F32:
         """Return what turns each item's logit into the logarithm of its probability to be the next item."""
-        stored = pull({self.table: np.append(items, self._all)})[self.table]
-        rows = doubles(np.ascontiguousarray(stored))
+        stored = pull({self.table: np.append(items, self._total_key)})[self.table]
+        rows = as_float64(np.ascontiguousarray(stored))
         totals = rows[-1, COUNTS:]
         if not totals[0]:
             return np.zeros(len(items), np.float32)
@@ -176,10 +178,14 @@ class DrawnShares(RetrievalLog):
 
 def retrieval_logs(spec: FeatureSpec) -> tuple[RetrievalLog, ...]:
     """Return the logs that a job needs for its recommendations."""
-    return tuple(log for log in (HadItems.of(spec), DrawnShares.of(spec)) if log is not None)
+    return tuple(
+        log
+        for log in (UserItemLog.from_spec(spec), SamplingShares.from_spec(spec))
+        if log is not None
+    )
 
 
-def logged_updates(logs: tuple[RetrievalLog, ...], batch: Batch) -> dict[str, StateUpdate]:
+def retrieval_updates(logs: tuple[RetrievalLog, ...], batch: Batch) -> dict[str, StateUpdate]:
     """Return a training batch's updates of the logs, by table."""
     if not batch.size or batch.labels is None:
         return {}
@@ -188,6 +194,6 @@ def logged_updates(logs: tuple[RetrievalLog, ...], batch: Batch) -> dict[str, St
     return {log.table: log.update(batch, rows) for log in logs} if len(rows) else {}
 
 
-def _item(spec: FeatureSpec) -> FidFeature:
-    [item] = (feature for feature in spec.with_fids if feature.name == spec.recommended)
+def _item_feature(spec: FeatureSpec) -> FidFeature:
+    [item] = (feature for feature in spec.fid_features if feature.name == spec.recommended)
     return item

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.recommender.attribute_source import SharedAttributes
-from trilith.model.recommender.candidates import CandidateSource, Input, Support
-from trilith.model.recommender.feed_sources import Affinities, IgnoredViews, NewItems, Promising
+from trilith.model.recommender.candidates import CandidateSource, RankerInput, SourceSupport
+from trilith.model.recommender.feed_sources import Affinities, HighCtrItems, IgnoredViews, NewItems
 from trilith.model.recommender.kernels.candidates import (
     LARGEST,
     SUMS,
@@ -24,11 +24,11 @@ from trilith.model.recommender.tables import (
     HALF_LIVES_S,
     ITEMS,
     NEIGHBORS,
-    doubles,
-    entries_of,
+    as_float64,
+    pack_entries,
 )
 from trilith.model.recommender.vector_source import NearVectors
-from trilith.ps.merge_rules import words_of
+from trilith.ps.merge_rules import as_uint32
 from trilith.ps.messages import StateUpdate
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, F64, I32, I64, U64
     from trilith.model.features.enricher import Pull
-    from trilith.model.recommender.candidates import Events, Listed, Pool
+    from trilith.model.recommender.candidates import CandidatePool, Candidates, Events
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.tables import RecommenderState
 
@@ -47,7 +47,7 @@ _SHARE = (3e-4, -9, 2.5)
 _LONG_S = 1e8
 
 
-def shares_of(counts: F64, totals: F64) -> F64:
+def event_shares(counts: F64, totals: F64) -> F64:
     """Return each item's share of all events, as float64[half-lives, n]."""
     shares = np.empty((len(HALF_LIVES_S), len(counts)))
     write_shares(counts.ravel(), totals, HALF_LIVES_S, shares.ravel())
@@ -56,17 +56,17 @@ def shares_of(counts: F64, totals: F64) -> F64:
 
 # Successive requests mostly read the same popular items, so these two functions take bytes and are cached.
 @lru_cache(maxsize=4)
-def _listed_items(lists: bytes) -> I64:
+def _distinct_top_items(lists: bytes) -> I64:
     """Return the distinct identities in rows of the @best table."""
     items = np.unique(np.frombuffer(lists)[::2]).astype(np.int64) - 1
     return items[items >= 0]
 
 
 @lru_cache(maxsize=4)
-def _by_share(counts: bytes) -> I64:
+def _order_by_share(counts: bytes) -> I64:
     """Order rows of the @items table by their summed shares. The last row has the totals."""
     rows = np.frombuffer(counts).copy().reshape(-1, COUNTS + len(HALF_LIVES_S))
-    shares = np.where(rows[:-1, FIRST] > 0, shares_of(rows[:-1], rows[-1]).sum(axis=0), 0)
+    shares = np.where(rows[:-1, FIRST] > 0, event_shares(rows[:-1], rows[-1]).sum(axis=0), 0)
     return np.argsort(-shares, kind="stable")
 
 
@@ -74,9 +74,9 @@ class Popular(CandidateSource):
     """The items with the largest shares of recent events, summed over half-lives from 10 minutes to forever."""
 
     inputs = (
-        *(Input(f"share {name}", 1e-6, -10, 3) for name in _HALF_LIVES),
-        Input("age", 60, 18, 4),
-        Input("time since the last event", 1, 13, 4),
+        *(RankerInput(f"share {name}", 1e-6, -10, 3) for name in _HALF_LIVES),
+        RankerInput("age", 60, 18, 4),
+        RankerInput("time since the last event", 1, 13, 4),
     )
     name, reason = "popular", "popular"
     _LIMIT = 50
@@ -84,65 +84,75 @@ class Popular(CandidateSource):
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
         self._keys: U64 = np.concatenate([state.named_key(f"popular {n}") for n in _HALF_LIVES])
-        self._all = state.named_key("all")
+        self._totals_key = state.named_key("all")
         # The ranked items, and the model version that they were read from.
-        self._best: I64 = np.empty(0, np.int64)
+        self._ranked_items: I64 = np.empty(0, np.int64)
         self._version: object = None
 
-    def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
+    def state_updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         # The logarithm of a decayed count plus its time in half-lives keeps its order until the next event.
         counts = events.counts
         scores = np.log2(counts[:, COUNTS:] + 1e-9) + counts[:, LATEST, None] / HALF_LIVES_S
-        best = doubles(pull({BEST: self._keys})[BEST])
+        best = as_float64(pull({BEST: self._keys})[BEST])
         lowest = np.where(best[:, -2] > 0, best[:, 1::2].min(axis=1), -np.inf)
         items, lists = np.nonzero(scores > lowest)
-        entries = entries_of(events.distinct[items] + 1, scores[items, lists])
+        entries = pack_entries(events.distinct[items] + 1, scores[items, lists])
         return {BEST: StateUpdate(self._keys[lists], entries)}
 
-    def most(self, requests: Requests, k: int) -> int:
+    def max_candidates(self, requests: Requests, k: int) -> int:
         spare = 0 if self.state.repeats else min(max(requests.forgotten.tolist()), 2 * self._LIMIT)
         return min(max(self._LIMIT, 2 * k) + spare, len(self._keys) * BEST_ITEMS)
 
-    def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> None:
+    def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> None:
         if requests.version is None or requests.version is not self._version:
-            items = _listed_items(pull({BEST: self._keys})[BEST].tobytes())
-            rows = pull({ITEMS: np.append(self.state.item_fids(items), self._all)})[ITEMS]
-            self._best, self._version = items[_by_share(rows.tobytes())], requests.version
-        pool.add(self._best[None].repeat(len(requests), axis=0), self.most(requests, k))
+            items = _distinct_top_items(pull({BEST: self._keys})[BEST].tobytes())
+            rows = pull({ITEMS: np.append(self.state.item_fids(items), self._totals_key)})[ITEMS]
+            self._ranked_items, self._version = (
+                items[_order_by_share(rows.tobytes())],
+                requests.version,
+            )
+        pool.add(
+            self._ranked_items[None].repeat(len(requests), axis=0), self.max_candidates(requests, k)
+        )
 
-    def describe(self, requests: Requests, listed: Listed, proposed: None, out: F32) -> Support:
+    def write_features(
+        self, requests: Requests, listed: Candidates, proposed: None, out: F32
+    ) -> SourceSupport:
         del proposed
-        shares, means = shares_of(listed.counts, listed.totals), np.empty(out.shape[1], np.float32)
+        shares, means = (
+            event_shares(listed.counts, listed.totals),
+            np.empty(out.shape[1], np.float32),
+        )
         pairs = listed.places, listed.requests
         write_popularity(
             listed.counts.ravel(), shares.ravel(), *pairs, requests.now_s, out.ravel(), means
         )
-        return Support(means)
+        return SourceSupport(means)
 
 
 class OwnItems(CandidateSource):
     """The items in the user's history, if users repeat items. The inputs also describe the history itself."""
 
     inputs = (
-        Input("own count", 1, 0, 1),
-        Input("own nearness", 1 / 256, -8, 3),
-        Input("own freshness", 2.0**-26, -26, 8),
-        Input("own weight", 1, 0, 1),
-        Input("pause", 1, 8, 6),
-        Input("pause before", 1, 8, 6),
-        Input("events", 1, 4, 2),
+        RankerInput("own count", 1, 0, 1),
+        RankerInput("own nearness", 1 / 256, -8, 3),
+        RankerInput("own freshness", 2.0**-26, -26, 8),
+        RankerInput("own weight", 1, 0, 1),
+        RankerInput("pause", 1, 8, 6),
+        RankerInput("pause before", 1, 8, 6),
+        RankerInput("events", 1, 4, 2),
     )
     name, reason = "own items", "seen before"
 
-    def most(self, requests: Requests, k: int) -> int:
+    def max_candidates(self, requests: Requests, k: int) -> int:
         del k
         return requests.items.shape[1] if self.state.repeats else 0
 
-    def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> F32 | None:
+    def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> F32 | None:
         del pull
         if not self.state.repeats:
             return None
-        numbers = pool.add(requests.items, self.most(requests, k))
+        numbers = pool.add(requests.items, self.max_candidates(requests, k))
         own, at = np.nonzero(numbers >= 0)
         since_s = np.maximum(requests.now_s[own] - requests.times_s[own, at], 0)
         values = np.zeros((4, *pool.items.shape), np.float32)
@@ -150,9 +160,9 @@ class OwnItems(CandidateSource):
         values[:, own, numbers[own, at]] = found
         return values.reshape(4, -1)
 
-    def describe(
-        self, requests: Requests, listed: Listed, proposed: F32 | None, out: F32
-    ) -> Support:
+    def write_features(
+        self, requests: Requests, listed: Candidates, proposed: F32 | None, out: F32
+    ) -> SourceSupport:
         out[:4] = 0 if proposed is None else proposed[:, listed.cells]
         last_s, before_s = requests.times_s.T[:2]
         own = np.array(
@@ -160,7 +170,7 @@ class OwnItems(CandidateSource):
         )
         own[:2][requests.items.T[:2] < 0] = _LONG_S
         np.maximum(own, 0, dtype=np.float32).take(listed.requests, axis=1, out=out[4:], mode="clip")
-        return Support(out[1].copy())
+        return SourceSupport(out[1].copy())
 
 
 class Neighbors(CandidateSource):
@@ -171,15 +181,15 @@ class Neighbors(CandidateSource):
 
     inputs = (
         *(
-            Input(f"{side} {which}", *scaling)
+            RankerInput(f"{side} {which}", *scaling)
             for side in ("after", "before")
             for which, scaling in (
                 *((name, _SHARE) for name in ("last", "recent", "all", "second last")),
                 ("roots", (0.01, -3, 1.5)),
             )
         ),
-        Input("lists", 1, 1, 1),
-        Input("evidence of the last item", 1, 4, 3),
+        RankerInput("lists", 1, 1, 1),
+        RankerInput("evidence of the last item", 1, 4, 3),
     )
     name, reason = "neighbors", "after {}"
     relates_items = True
@@ -195,10 +205,12 @@ class Neighbors(CandidateSource):
             np.empty(most, np.float32),
         )
 
-    def most(self, requests: Requests, k: int) -> int:
-        return int(max(self._limits(requests, k).tolist()))
+    def max_candidates(self, requests: Requests, k: int) -> int:
+        return int(max(self._candidate_limits(requests, k).tolist()))
 
-    def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> tuple[F32, I32, F32]:
+    def propose(
+        self, requests: Requests, k: int, pool: CandidatePool, pull: Pull
+    ) -> tuple[F32, I32, F32]:
         latest = requests.items[:, : self._LATEST_ITEMS]
         if len(requests) == 1:  # a history has distinct items
             items, numbers = latest[0], np.arange(latest.size)
@@ -215,12 +227,12 @@ class Neighbors(CandidateSource):
             pool.numbers,
             pool.items.reshape(-1),
             pool.counts,
-            words_of(rows),
+            as_uint32(rows),
             rows.reshape(-1),
             rows.shape[1],
             places.reshape(-1),
             requests.weights[:, : self._LATEST_ITEMS].flatten(),
-            self._limits(requests, k),
+            self._candidate_limits(requests, k),
             *self._scratch,
             sums.reshape(-1),
             causes,
@@ -229,16 +241,18 @@ class Neighbors(CandidateSource):
         newest[latest[:, 0] < 0] = 0
         return sums, causes, newest[:, LIST_TOTAL] / newest[:, LIST_UNIT].clip(min=1)
 
-    def describe(
-        self, requests: Requests, listed: Listed, proposed: tuple[F32, I32, F32], out: F32
-    ) -> Support:
+    def write_features(
+        self, requests: Requests, listed: Candidates, proposed: tuple[F32, I32, F32], out: F32
+    ) -> SourceSupport:
         sums, causes, evidence = proposed
         own = sums.take(listed.cells, axis=0)
         out[:-1] = own[:, : VOTES + 1].T
         out[-1] = evidence[listed.requests]
-        return Support(4 * own[:, LARGEST], requests.items[listed.requests, causes[listed.cells]])
+        return SourceSupport(
+            4 * own[:, LARGEST], requests.items[listed.requests, causes[listed.cells]]
+        )
 
-    def _limits(self, requests: Requests, k: int) -> I64:
+    def _candidate_limits(self, requests: Requests, k: int) -> I64:
         """Return each request's number of candidates. It grows if some may prove to be items that the user had."""
         spare = np.minimum(requests.forgotten, 0 if self.state.repeats else 2 * self._LIMIT)
         return spare + max(self._LIMIT, 2 * k)
@@ -250,7 +264,7 @@ SOURCES: tuple[type[CandidateSource], ...] = (
     OwnItems,
     SharedAttributes,
     NearVectors,
-    Promising,
+    HighCtrItems,
     NewItems,
     IgnoredViews,
     Affinities,

@@ -15,7 +15,7 @@ With model.guest, guests have rows in @users and @seen too, and there are two mo
 @trails      one row for each event of a guest, because the rows of @seen cannot be listed
 @logins      the history that a guest's latest login moved, after a tag of its batch
 
-The items that a user has hidden are stored as the history and seen items of a second ID: see hiding_ids().
+The items that a user has hidden are stored as the history and seen items of a second ID: see hidden_item_fids().
 
 Items are stored as identities, the low 48 bits of their feature IDs. model.recommender.kernels.merges has the
 layouts.
@@ -31,8 +31,8 @@ from xxhash import xxh3_64_intdigest
 
 from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK, is_anonymous
 from trilith.model.recommender.kernels import merges
-from trilith.ps.merge_rules import EntryRule, Overwrite, words_of
-from trilith.ps.state.tables import state_table
+from trilith.ps.merge_rules import EntryRule, Overwrite, as_uint32
+from trilith.ps.state.tables import state_spec
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -58,7 +58,7 @@ class AddNeighbors(EntryRule):
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         flat, width = entries.reshape(-1), rows.shape[1]
         merges.add_neighbors(
-            words_of(rows), rows.reshape(-1), width, places, words_of(entries), flat
+            as_uint32(rows), rows.reshape(-1), width, places, as_uint32(entries), flat
         )
 
 
@@ -69,7 +69,7 @@ class AddToHistory(EntryRule):
     name, entry_width = "add to history", merges.ENTRY
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
-        merges.add_history_entries(words_of(rows), rows.shape[1], places, words_of(entries))
+        merges.add_history_entries(as_uint32(rows), rows.shape[1], places, as_uint32(entries))
 
 
 @dataclass(frozen=True)
@@ -110,7 +110,7 @@ class AddDecayed(EntryRule):
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         merges.add_counts(
-            doubles(rows).reshape(-1), HALF_LIVES_S, places, doubles(entries).reshape(-1)
+            as_float64(rows).reshape(-1), HALF_LIVES_S, places, as_float64(entries).reshape(-1)
         )
 
 
@@ -122,8 +122,8 @@ class KeepBest(EntryRule):
     may_fall = False
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
-        flat, width = doubles(rows).reshape(-1), rows.shape[1] // 2
-        merges.keep_best(flat, width, places, doubles(entries).reshape(-1), int(self.may_fall))
+        flat, width = as_float64(rows).reshape(-1), rows.shape[1] // 2
+        merges.keep_best(flat, width, places, as_float64(entries).reshape(-1), int(self.may_fall))
 
 
 @dataclass(frozen=True)
@@ -182,27 +182,27 @@ class RecommenderState:
         """The keys of the two lists of promising items, which hold the even and the odd identities."""
         return np.array([self.item_slot << IDENTITY_BITS | at for at in (1, 2)], np.uint64)
 
-    def tables(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
+    def table_specs(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
         """Return the state tables. Rows expire with the TTL of their user or item, given by slot."""
         users, items = ({slot: ttl_s[slot]} for slot in (self.user_slot, self.item_slot))
         guests = {} if self.guest_slot is None else {self.guest_slot: ttl_s[self.guest_slot]}
         users |= guests
-        of_guests = [state_table(LOGINS, 2 + self.history_width, Overwrite(), guests)]
+        of_guests = [state_spec(LOGINS, 2 + self.history_width, Overwrite(), guests)]
         has_seen = self.hides or not self.repeats
-        of_guests += [state_table(TRAILS, 2, Overwrite(), guests)] if has_seen else []
-        promising = state_table(PROMISING, 4 * BEST_ITEMS, KeepBestLatest(), items)
+        of_guests += [state_spec(TRAILS, 2, Overwrite(), guests)] if has_seen else []
+        promising = state_spec(PROMISING, 4 * BEST_ITEMS, KeepBestLatest(), items)
         history_rule = MoveHistories() if guests else AddToHistory()
         return [
-            state_table(USERS, self.history_width, history_rule, users),
+            state_spec(USERS, self.history_width, history_rule, users),
             *(of_guests if guests else []),
-            *([state_table(SEEN, 1, Overwrite(), users)] if has_seen else []),
-            state_table(NEIGHBORS, merges.LIST_HEAD + 3 * self.neighbors, AddNeighbors(), items),
-            state_table(ITEMS, 2 * (merges.COUNTS + len(HALF_LIVES_S)), AddDecayed(), items),
-            state_table(BEST, 4 * BEST_ITEMS, KeepBest(), items),
+            *([state_spec(SEEN, 1, Overwrite(), users)] if has_seen else []),
+            state_spec(NEIGHBORS, merges.LIST_HEAD + 3 * self.neighbors, AddNeighbors(), items),
+            state_spec(ITEMS, 2 * (merges.COUNTS + len(HALF_LIVES_S)), AddDecayed(), items),
+            state_spec(BEST, 4 * BEST_ITEMS, KeepBest(), items),
             *([promising] if self.selection else []),
         ]
 
-    def contexts_in(self, batch: Batch) -> U64:
+    def context_fids(self, batch: Batch) -> U64:
         """Return the feature IDs of each example's context, as uint64[n, len(contexts)]."""
         columns = [batch.columns[name].fids for name in self.contexts]
         return np.array(columns, np.uint64).reshape(len(columns), batch.size).T
@@ -232,7 +232,7 @@ _BEFORE_SALT, _HIDING_SALT = 0x9E37_79B9_7F4B, np.uint64(0xC2B2_AE3D_27D4)
 _ODD = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
 
 
-def hiding_ids(users: U64) -> U64:
+def hidden_item_fids(users: U64) -> U64:
     """Return the feature IDs under which the hidden items of users or guests are stored."""
     return np.where(is_anonymous(users), users, users ^ _HIDING_SALT)
 
@@ -246,12 +246,12 @@ def pair_identities(first: U64, second: I64) -> U64:
     return identities
 
 
-def doubles(rows: F32) -> F64:
+def as_float64(rows: F32) -> F64:
     """Return a view of contiguous rows as float64."""
     return rows.view(np.float64)
 
 
-def entries_of(first: I64 | F64, second: F64 | F32) -> F32:
+def pack_entries(first: I64 | F64, second: F64 | F32) -> F32:
     """Return entries for AddDecayed (times and weights) or KeepBest (identities plus 1, and scores)."""
     entries = np.empty((len(first), 2))
     entries[:, 0], entries[:, 1] = first, second
@@ -270,7 +270,7 @@ def history_entries(items: I64, times_s: I64, weights: F32) -> F32:
     return entries.view(np.float32)
 
 
-def joined_histories(rows: F32) -> F32:
+def merge_histories(rows: F32) -> F32:
     """Merge rows of the @users table into the first, and return it as float32[1, width]."""
     for other in rows[1:]:
         used = int(other.view(np.uint32)[merges.HISTORY_USED])
@@ -279,6 +279,6 @@ def joined_histories(rows: F32) -> F32:
     return rows[:1]
 
 
-def weights_of(codes: I64) -> F32:
+def decode_weights(codes: I64) -> F32:
     """Return the weights that history entries store as these codes."""
     return np.exp2((codes - merges.UNIT_CODE).astype(np.float32) / merges.CODES_PER_DOUBLING)

@@ -9,7 +9,7 @@ import numpy as np
 
 from trilith.model.fids import IDENTITY_MASK, is_anonymous
 from trilith.model.recommender.candidates import Events
-from trilith.model.recommender.guests import Logins, logins_of
+from trilith.model.recommender.guests import LoginChanges, login_changes
 from trilith.model.recommender.kernels.merges import HISTORY_HEAD, HISTORY_USED
 from trilith.model.recommender.kernels.pairs import AFTER, BEFORE, find_pairs
 from trilith.model.recommender.requests import Requests
@@ -19,13 +19,13 @@ from trilith.model.recommender.tables import (
     SEEN,
     USERS,
     AddDecayed,
-    doubles,
-    entries_of,
-    hiding_ids,
+    as_float64,
+    hidden_item_fids,
     history_entries,
+    pack_entries,
     pair_identities,
 )
-from trilith.ps.merge_rules import words_of
+from trilith.ps.merge_rules import as_uint32
 from trilith.ps.messages import StateUpdate
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 _US = 1_000_000
 
 
-class Changes(NamedTuple):
+class BatchChanges(NamedTuple):
     """A batch's state updates by table, and the requests that its first events would have answered.
 
     rows, wanted: Those events' indices in the batch, and the identities of their items.
@@ -55,9 +55,9 @@ class Changes(NamedTuple):
     weight: float
 
 
-def changes_of(
+def compute_batch_changes(
     retrieval: Retrieval, batch: Batch, users: U64, items: U64, sampled: int, pull: Pull
-) -> Changes:
+) -> BatchChanges:
     """Return the changes that a batch makes, with requests for its first `sampled` events that have a user.
 
     Each request has its user's history up to its event, and all other state from before the batch. An event of a
@@ -69,36 +69,40 @@ def changes_of(
     times_s = batch.event_ts_us / _US
     distinct, places = np.unique(identities, return_inverse=True)
     rows = np.flatnonzero((weights > 0) & ~is_anonymous(users))
-    rows = rows[_shuffled_ties(batch.event_ts_us[rows], users[rows], identities[rows])]
+    rows = rows[_tie_shuffling_order(batch.event_ts_us[rows], users[rows], identities[rows])]
     known, numbers = np.unique(users[rows], return_inverse=True)
     pulled = pull({USERS: known, ITEMS: state.item_fids(distinct)})
 
-    counted = entries_of(times_s, np.maximum(weights, 0))
+    counted = pack_entries(times_s, np.maximum(weights, 0))
     AddDecayed().add(pulled[ITEMS], places, counted)
     keys = np.append(items, state.named_key("all").repeat(len(items)))
     updates = {ITEMS: StateUpdate(keys, np.concatenate([counted, counted]))}
-    events = Events(batch, distinct, places, doubles(pulled[ITEMS]))
-    updates = joined_updates(
-        updates, *(source.updates(events, pull) for source in retrieval.sources)
+    events = Events(batch, distinct, places, as_float64(pulled[ITEMS]))
+    updates = concat_updates(
+        updates, *(source.state_updates(events, pull) for source in retrieval.sources)
     )
 
     seconds = batch.event_ts_us[rows] // _US
-    updates |= _logged(state, users[rows], identities[rows], seconds, weights[rows])
+    updates |= _history_updates(state, users[rows], identities[rows], seconds, weights[rows])
     first, entries = rows[:sampled], updates[USERS].rows
     stored = pulled[USERS].view(np.uint32)[numbers[:sampled]]
     # A basket that began in an earlier batch was not shuffled as a whole, so its order could give the item away.
     is_cut = (stored[:, HISTORY_USED] > 0) & (stored[:, HISTORY_HEAD] == seconds[:sampled])
     earlier = np.empty((len(first), state.history_width), np.float32)
-    updates[NEIGHBORS] = _pairs(state, pulled[USERS], numbers, entries, weights[rows], earlier)
+    updates[NEIGHBORS] = _pair_updates(
+        state, pulled[USERS], numbers, entries, weights[rows], earlier
+    )
     # A late event would teach the ranker to predict the past from a later history.
     in_time = earlier.view(np.uint32)[:, HISTORY_HEAD] <= seconds[:sampled]
     first, weight = first[in_time], len(rows) / max(len(first), 1)
-    requests = Requests.of(users[first], times_s[first], earlier[in_time])
-    is_had = (requests.had(repeats=state.repeats) == identities[first, None]).any(axis=1)
-    return Changes(updates, requests, first, identities[first], ~(is_had | is_cut[in_time]), weight)
+    requests = Requests.from_rows(users[first], times_s[first], earlier[in_time])
+    is_had = (requests.excluded_items(repeats=state.repeats) == identities[first, None]).any(axis=1)
+    return BatchChanges(
+        updates, requests, first, identities[first], ~(is_had | is_cut[in_time]), weight
+    )
 
 
-def joined_updates(*several: Mapping[str, StateUpdate]) -> dict[str, StateUpdate]:
+def concat_updates(*several: Mapping[str, StateUpdate]) -> dict[str, StateUpdate]:
     """Concatenate the entries that several updates have for each table."""
     found: dict[str, StateUpdate] = {}
     for table, new in (entry for updates in several for entry in updates.items()):
@@ -111,22 +115,24 @@ def joined_updates(*several: Mapping[str, StateUpdate]) -> dict[str, StateUpdate
     return found
 
 
-def hidden_in(
+def hiding_changes(
     state: RecommenderState, batch: Batch, users: U64, guests: U64 | None, items: U64, pull: Pull
-) -> Logins:
+) -> LoginChanges:
     """Return the changes for a batch's events of negative weight, and for the hidden items that logins move."""
     state, weights = replace(state, repeats=False), -np.asarray(batch.labels)
-    logins = Logins(hiding_ids(users), {})
+    logins = LoginChanges(hidden_item_fids(users), {})
     if guests is not None:
         negated = replace(batch, labels=weights)
-        logins = logins_of(state, negated, logins.owners, hiding_ids(guests), items, pull)
+        logins = login_changes(state, negated, logins.owners, hidden_item_fids(guests), items, pull)
     rows = np.flatnonzero((weights > 0) & ~is_anonymous(logins.owners))
     hidden = (items[rows] & np.uint64(IDENTITY_MASK)).astype(np.int64)
-    new = _logged(state, logins.owners[rows], hidden, batch.event_ts_us[rows] // _US, weights[rows])
-    return replace(logins, updates=logins.before(new))
+    new = _history_updates(
+        state, logins.owners[rows], hidden, batch.event_ts_us[rows] // _US, weights[rows]
+    )
+    return replace(logins, updates=logins.prepend_to(new))
 
 
-def _logged(
+def _history_updates(
     state: RecommenderState, users: U64, items: I64, times_s: I64, weights: F32
 ) -> dict[str, StateUpdate]:
     """Return the updates that add events to their users' histories and seen items."""
@@ -137,13 +143,13 @@ def _logged(
     return updates
 
 
-def _shuffled_ties(times_us: I64, users: U64, items: I64) -> I64:
+def _tie_shuffling_order(times_us: I64, users: U64, items: I64) -> I64:
     """Return an order that shuffles each run of equal times, which an export may have sorted by item."""
     runs = np.cumsum(np.diff(times_us, prepend=0) != 0)
     return np.lexsort((pair_identities(pair_identities(users, times_us), items), runs))
 
 
-def _pairs(
+def _pair_updates(
     state: RecommenderState, histories: F32, users: I64, entries: F32, weights: F32, earlier: F32
 ) -> StateUpdate:
     """Return the entries for the lists of neighbors, and fill `earlier`. See find_pairs()."""
@@ -151,8 +157,8 @@ def _pairs(
     lists, others = np.empty(most, np.int64), np.empty(most, np.int64)
     added = np.empty(most, np.float32)
     count = find_pairs(
-        *(words_of(histories), state.history_width, users, words_of(entries), weights),
-        *(words_of(earlier), lists, others, added),
+        *(as_uint32(histories), state.history_width, users, as_uint32(entries), weights),
+        *(as_uint32(earlier), lists, others, added),
     )
     found = np.empty((count, 3), np.float32)
     found.view(np.uint32)[:, :2] = others[:count].view(np.uint32).reshape(-1, 2)

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.model.recommender.candidates import CandidateSource, Pool, Support
+from trilith.model.recommender.candidates import CandidatePool, CandidateSource, SourceSupport
 from trilith.model.recommender.kernels.merges import COUNTS, FIRST, LATEST
 from trilith.model.recommender.tables import (
     BEST,
     BEST_ITEMS,
     HALF_LIVES_S,
-    doubles,
-    entries_of,
+    as_float64,
+    pack_entries,
     pair_identities,
 )
 from trilith.ps.messages import StateUpdate
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64
     from trilith.model.features.enricher import Pull
-    from trilith.model.recommender.candidates import Events, Listed
+    from trilith.model.recommender.candidates import Candidates, Events
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.tables import ItemAttribute
 
@@ -43,7 +43,7 @@ _VALUES = 4
 _BY_RANK = (1 + np.arange(BEST_ITEMS) / 8) ** -0.5
 
 
-class Liked(NamedTuple):
+class LikedValues(NamedTuple):
     """Some values of an attribute, each with the index of a request that likes it, and how much it does."""
 
     attribute: ItemAttribute
@@ -66,11 +66,11 @@ class ValueSource(CandidateSource):
     reason = "similar to {}"
     relates_items = True
 
-    def most(self, requests: Requests, k: int) -> int:
+    def max_candidates(self, requests: Requests, k: int) -> int:
         del requests
         return 2 * max(_LIMIT, k)
 
-    def _entries(
+    def _list_updates(
         self, events: Events, values: list[tuple[ItemAttribute, I64, I64]], pull: Pull
     ) -> Mapping[str, StateUpdate]:
         """Return the entries that change the lists.
@@ -79,25 +79,27 @@ class ValueSource(CandidateSource):
         """
         own = np.concatenate([items for _, items, _ in values])
         keys = np.concatenate(
-            [self._lists(attribute, found) for attribute, _, found in values]
+            [self._list_ids(attribute, found) for attribute, _, found in values]
         ).reshape(-1)
         counts = events.counts[own]
-        # See Popular.updates().
+        # See Popular.state_updates().
         popular = np.log2(counts[:, COUNTS + _POPULAR] + 1e-9)
         popular += counts[:, LATEST] / HALF_LIVES_S[_POPULAR]
         scores = np.column_stack([counts[:, FIRST], popular]).reshape(-1)
         items = events.distinct[own].repeat(2) + 1
         lists, places = np.unique(self.state.item_fids(keys), return_inverse=True)
-        rows = doubles(pull({BEST: lists})[BEST])
+        rows = as_float64(pull({BEST: lists})[BEST])
         lowest = np.where(rows[:, -2] > 0, rows[:, 1::2].min(axis=1), -np.inf)
         is_new = scores > lowest[places]
         # A list that is not written needs no sync.
         at = np.flatnonzero(is_new)
         again, cells = np.nonzero(rows[places[at], ::2] == items[at, None])
         is_new[at[again]] = scores[at[again]] > rows[places[at[again]], 2 * cells + 1]
-        return {BEST: StateUpdate(lists[places[is_new]], entries_of(items, scores)[is_new])}
+        return {BEST: StateUpdate(lists[places[is_new]], pack_entries(items, scores)[is_new])}
 
-    def _offer(self, liked: list[Liked], k: int, pool: Pool, pull: Pull) -> None:
+    def _offer_candidates(
+        self, liked: list[LikedValues], k: int, pool: CandidatePool, pull: Pull
+    ) -> None:
         """Add the items that rank highest in the lists of the values that each request likes most."""
         size = len(pool.counts)
         keys = np.full((size, len(liked), _VALUES, 2), -1)
@@ -108,36 +110,40 @@ class ValueSource(CandidateSource):
                 likes.requests[order], likes.requests[order]
             )
             top, ranks = order[ranks < _VALUES], ranks[ranks < _VALUES]
-            keys[likes.requests[top], at, ranks] = self._lists(likes.attribute, likes.values[top])
+            keys[likes.requests[top], at, ranks] = self._list_ids(
+                likes.attribute, likes.values[top]
+            )
             weights[likes.requests[top], at, ranks] = likes.weights[top]
         if not weights.any():
             return
         lists, places = np.unique(keys, return_inverse=True)
-        rows = doubles(pull({BEST: self.state.item_fids(np.maximum(lists, 0))})[BEST])
+        rows = as_float64(pull({BEST: self.state.item_fids(np.maximum(lists, 0))})[BEST])
         rows[lists < 0] = 0
         order = np.argsort(np.where(rows[:, ::2] > 0, -rows[:, 1::2], np.inf), kind="stable")
         items = np.take_along_axis(rows[:, ::2], order, axis=1).astype(np.int64) - 1
         votes = (weights[..., None] * _BY_RANK).reshape(size, -1)
         for own in places.reshape(-1, 2).T:
-            pool.add(_by_votes(items[own].reshape(size, -1), votes), max(_LIMIT, k))
+            pool.add(_rank_by_votes(items[own].reshape(size, -1), votes), max(_LIMIT, k))
 
-    def _support(self, listed: Listed, recent: F32, likeness: F32, causes: I64) -> Support:
+    def _candidate_support(
+        self, listed: Candidates, recent: F32, likeness: F32, causes: I64
+    ) -> SourceSupport:
         """Return the support of candidates, given their likeness to the recent items and to all items."""
         shares = listed.counts[:, -1] / (listed.totals[-1] + 10)
         # An item that a user would have been shown anyway is "popular", unless it is much like the user's.
         strength = recent * (2 * shares.astype(np.float32)[listed.places] + np.float32(0.005))
-        return Support(strength, causes, likeness)
+        return SourceSupport(strength, causes, likeness)
 
-    def _lists(self, attribute: ItemAttribute, values: I64) -> I64:
+    def _list_ids(self, attribute: ItemAttribute, values: I64) -> I64:
         """Return the identities of each value's two lists, as int64[n, 2]."""
         salts = np.array([attribute.salt, attribute.salt + 1], np.uint64)
         return pair_identities(salts, values[:, None]).astype(np.int64)
 
 
-def _by_votes(offered: I64, votes: np.ndarray) -> I64:
+def _rank_by_votes(offered: I64, votes: np.ndarray) -> I64:
     """Return each row's distinct items by falling sum of votes, padded with -1."""
     size, most = offered.shape
-    distinct = Pool(size, most, offered[:, :0])
+    distinct = CandidatePool(size, most, offered[:, :0])
     numbers = distinct.add(offered, most)
     cells = numbers + most * np.arange(size)[:, None]
     sums = np.bincount(cells[numbers >= 0], votes[numbers >= 0], size * most).reshape(size, most)

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.features.vector import StoredVectors
-from trilith.model.recommender.candidates import Input
+from trilith.model.recommender.candidates import RankerInput
 from trilith.model.recommender.tables import pair_identities
 from trilith.model.recommender.value_lists import (
     ALL,
     RECENT,
     SPANS,
-    Liked,
+    LikedValues,
     ValueSource,
     history_weights,
 )
@@ -27,7 +27,12 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64
     from trilith.model.features.enricher import Pull
-    from trilith.model.recommender.candidates import Events, Listed, Pool, Support
+    from trilith.model.recommender.candidates import (
+        CandidatePool,
+        Candidates,
+        Events,
+        SourceSupport,
+    )
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.tables import ItemAttribute, RecommenderState
     from trilith.ps.messages import StateUpdate
@@ -47,36 +52,36 @@ class NearVectors(ValueSource):
         self.attributes = [
             attribute for attribute in state.attributes if attribute.span is not None
         ]
-        self._directions = [_directions(attribute.size) for attribute in self.attributes]
+        self._directions = [_random_directions(attribute.size) for attribute in self.attributes]
         self.inputs = tuple(
-            Input(f"distance from {span}\t{attribute.name}", 0.05, -0.5, 1, is_optional=True)
+            RankerInput(f"distance from {span}\t{attribute.name}", 0.05, -0.5, 1, is_optional=True)
             for attribute in self.attributes
             for span in (*SPANS, "the nearest item")
         )
 
     def vectors(self, items: I64, pull: Pull) -> list[F32]:
         """Return the stored vectors of items with length 1, for each attribute. A missing vector is zero."""
-        return [self._stored(attribute, items, pull) for attribute in self.attributes]
+        return [self._read_item_vectors(attribute, items, pull) for attribute in self.attributes]
 
-    def query(self, requests: Requests, pull: Pull) -> F32:
+    def query_vector(self, requests: Requests, pull: Pull) -> F32:
         """Return the direction of the first request's recent items, with the attributes side by side."""
         weights = history_weights(requests, _LATEST_ITEMS)[RECENT, 0]
         vectors = self.vectors(np.maximum(requests.items[0, :_LATEST_ITEMS], 0), pull)
         found: F32 = weights @ np.hstack(vectors)
         return found
 
-    def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
+    def state_updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         values = []
         for attribute, directions in zip(self.attributes, self._directions, strict=True):
-            vectors = events.batch.dense[events.latest, slice(*attribute.span or ())]
+            vectors = events.batch.dense[events.last_example_indices, slice(*attribute.span or ())]
             own = np.flatnonzero(vectors.any(axis=1))
             values.append(
-                (attribute, own.repeat(_HASHES), _buckets(vectors[own], directions).ravel())
+                (attribute, own.repeat(_HASHES), _hash_to_buckets(vectors[own], directions).ravel())
             )
-        return self._entries(events, values, pull)
+        return self._list_updates(events, values, pull)
 
     def propose(
-        self, requests: Requests, k: int, pool: Pool, pull: Pull
+        self, requests: Requests, k: int, pool: CandidatePool, pull: Pull
     ) -> tuple[list[F32], I64, Pull]:
         latest = requests.items[:, :_LATEST_ITEMS]
         items, places = np.unique(latest, return_inverse=True)
@@ -94,19 +99,23 @@ class NearVectors(ValueSource):
         ):
             vectors[items < 0] = 0
             cells = (
-                _buckets(vectors, directions)[places]
+                _hash_to_buckets(vectors, directions)[places]
                 + count * np.arange(len(places))[:, None, None]
             )
             weights = (recent * np.asarray(vectors.any(axis=1))[places]).repeat(_HASHES)
             sums = np.bincount(cells.ravel(), weights).astype(np.float32)
             used = np.flatnonzero(sums)
-            liked.append(Liked(attribute, used // count, used % count, sums[used]))
-        self._offer(liked, k, pool, pull)
+            liked.append(LikedValues(attribute, used // count, used % count, sums[used]))
+        self._offer_candidates(liked, k, pool, pull)
         return stored, places, pull
 
-    def describe(
-        self, requests: Requests, listed: Listed, proposed: tuple[list[F32], I64, Pull], out: F32
-    ) -> Support:
+    def write_features(
+        self,
+        requests: Requests,
+        listed: Candidates,
+        proposed: tuple[list[F32], I64, Pull],
+        out: F32,
+    ) -> SourceSupport:
         of_histories, places, pull = proposed
         weights, size = history_weights(requests, _LATEST_ITEMS), len(listed.items)
         cosines = out.reshape(len(of_histories), len(SPANS) + 1, size)
@@ -123,9 +132,9 @@ class NearVectors(ValueSource):
         means = np.maximum(cosines.mean(axis=0), 0) ** 4
         np.maximum(1 - out, 0, out=out)
         causes = requests.items[listed.requests, totals.argmax(axis=1)]
-        return self._support(listed, means[-1], means[ALL], causes)
+        return self._candidate_support(listed, means[-1], means[ALL], causes)
 
-    def _stored(self, attribute: ItemAttribute, items: I64, pull: Pull) -> F32:
+    def _read_item_vectors(self, attribute: ItemAttribute, items: I64, pull: Pull) -> F32:
         table = StoredVectors.table
         rows = pull({table: self.state.item_fids(items ^ attribute.salt)})[table]
         vectors = rows[:, 1 : 1 + attribute.size]
@@ -134,14 +143,14 @@ class NearVectors(ValueSource):
         return found
 
 
-def _directions(size: int) -> F32:
+def _random_directions(size: int) -> F32:
     """Return random directions that are the same in every process and version, as float32[size, any]."""
     rows = np.arange(1, 1 + size, dtype=np.uint64)[:, None]
     found = pair_identities(rows, np.arange(_HASHES * _DIRECTIONS)) / (1 << 48) - 0.5
     return np.asarray(found / np.linalg.norm(found, axis=0), np.float32)
 
 
-def _buckets(vectors: F32, directions: F32) -> I64:
+def _hash_to_buckets(vectors: F32, directions: F32) -> I64:
     """Return each vector's bucket for each hash, as int64[n, _HASHES]. No two hashes share a bucket."""
     products = (vectors @ directions).reshape(len(vectors), _HASHES, _DIRECTIONS)
     nearest: I64 = np.concatenate([products, -products], axis=2).argmax(axis=2)

@@ -22,15 +22,15 @@ FLOOR = "floor"
 class FloorMerger(SampleMerger):
     name = FLOOR
 
-    def sample_rows(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
+    def sample_row_count(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
         return 4
 
     def merge(self, weights: F32, _: F32, samples: F32, /) -> None:
-        floor.run_floor(weights, samples.copy())
+        floor.train_floor(weights, samples.copy())
 
 
 def floor_samples(predictions: F32, batch: Batch, *, joined: bool) -> F32:
-    """Return a training batch as the samples of run_floor(). `joined` means that it is predicted at once."""
+    """Return a training batch as the samples of train_floor(). `joined` means that it is predicted at once."""
     samples = np.empty((4, batch.size), np.float32)
     samples[floor.PREDICTION], samples[floor.LABEL] = predictions, batch.labels
     samples[floor.WEIGHT] = 1 if batch.weights is None else batch.weights
@@ -52,15 +52,17 @@ class FloorStage(OutputStage):
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
         if given.dense[self.variable].item(floor.SLOPE) == 1:
             return logits
-        slope, offset = self._line(given.dense, 0 if given.has_labels else float(self._shift))
+        slope, offset = self._slope_and_intercept(
+            given.dense, 0 if given.has_labels else float(self._shift)
+        )
         return logits * np.float32(slope) + np.float32(offset)
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:  # noqa: ARG002
         return {self.variable: floor_samples(sigmoid(logits), batch, joined=True)}
 
-    def graph(self, logits: Value, given: GraphInputs) -> Value:
-        return logits.scaled(*self._line(given.dense, float(self._shift)))
+    def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
+        return logits.scaled(*self._slope_and_intercept(given.dense, float(self._shift)))
 
-    def _line(self, dense: Mapping[str, F32], shift: float) -> tuple[float, float]:
+    def _slope_and_intercept(self, dense: Mapping[str, F32], shift: float) -> tuple[float, float]:
         rate, slope = map(dense[self.variable].item, (floor.RATE, floor.SLOPE))
         return slope, (1 - slope) * (LOGISTIC.base_logit(rate) + shift)

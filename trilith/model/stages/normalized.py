@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.jit.decorators import BRIEF
-from trilith.model.kernels.scores import normal_scores, normal_scores_of_few
+from trilith.model.kernels.scores import normal_scores, normal_scores_small
 from trilith.model.loss import Loss
 from trilith.model.model import DenseShape
 from trilith.model.stages.stage import InputStage, PipelineSpec
@@ -21,8 +21,8 @@ from trilith.ps.optimizers.quantiles import (
     ROW_WIDTH,
     SCORES,
     QuantileSketch,
-    samples_of,
-    with_own_quantiles,
+    fill_missing_quantiles,
+    sample_columns,
 )
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Normaliser(InputStage):
     def is_used(cls, spec: PipelineSpec) -> bool:  # noqa: ARG003
         return True
 
-    def _knots(self, known: F32) -> tuple[F32, F32 | None]:
+    def _quantile_knots(self, known: F32) -> tuple[F32, F32 | None]:
         """Return the values that map to SCORES, and a factor for each input's score if any is linear."""
         if not self._linear:
             return known, None
@@ -94,49 +94,55 @@ class Normaliser(InputStage):
         if not self.names or not len(numbers) or (known := dense.get(QUANTILES)) is None:
             return numbers
         if updates is not None:
-            updates[QUANTILES] = samples_of(numbers, self._columns)
-            known = with_own_quantiles(known, updates[QUANTILES])
-        knots, factors = self._knots(np.ascontiguousarray(known))
+            updates[QUANTILES] = sample_columns(numbers, self._columns)
+            known = fill_missing_quantiles(known, updates[QUANTILES])
+        knots, factors = self._quantile_knots(np.ascontiguousarray(known))
         out = np.empty_like(numbers)
-        write = normal_scores_of_few if numbers.size <= BRIEF else normal_scores
+        write = normal_scores_small if numbers.size <= BRIEF else normal_scores
         write(np.ascontiguousarray(numbers), self._columns, knots[1:], SCORES, self._level, out)
         return out if factors is None else out * factors
 
-    def graph(self, numbers: Value, dense: Mapping[str, F32]) -> Value:
+    def to_onnx(self, numbers: Value, dense: Mapping[str, F32]) -> Value:
         """Add quantile normalization (see apply()) to an ONNX graph, as a sum of clipped linear segments."""
         if not self.names:
             return numbers
         quantiles = np.zeros((self._width, len(SCORES)), np.float32)
         quantiles[self._columns] = np.maximum.accumulate(
-            self._knots(dense[QUANTILES])[0][1:, 1:], axis=1
+            self._quantile_knots(dense[QUANTILES])[0][1:, 1:], axis=1
         )
         levels = self.apply(quantiles.T.copy(), dense, None).T
         least, most = self.apply(
             np.outer([-np.inf, np.inf], np.ones(self._width)).astype(np.float32), dense, None
         )
         gaps = np.diff(quantiles)
-        shares = (numbers.expanded(2) - quantiles[:, :-1]).then("Div", np.where(gaps > 0, gaps, 1))
-        found = (shares.then("Clip", 0.0, 1.0) * np.diff(levels)).sum(2) + levels[:, 0]
-        found = numbers.then("Less", quantiles[:, 0]).then("Where", least, found)
-        found = numbers.then("Greater", quantiles[:, -1]).then("Where", most, found)
-        found = numbers.then("IsNaN").then("Where", 0.0, found)
+        shares = (numbers.expand_dims(2) - quantiles[:, :-1]).apply(
+            "Div", np.where(gaps > 0, gaps, 1)
+        )
+        found = (shares.apply("Clip", 0.0, 1.0) * np.diff(levels)).sum(2) + levels[:, 0]
+        found = numbers.apply("Less", quantiles[:, 0]).apply("Where", least, found)
+        found = numbers.apply("Greater", quantiles[:, -1]).apply("Where", most, found)
+        found = numbers.apply("IsNaN").apply("Where", 0.0, found)
         is_scored = np.isin(np.arange(self._width), self._columns)
-        return numbers.graph.node("Where", is_scored, found, numbers)
+        return numbers.graph.add_node("Where", is_scored, found, numbers)
 
 
 class BaseRate:
     """Converts a core's scores to logits that start at the observed mean label, or at `initial_bias`."""
 
     def __init__(self, loss: Loss, initial_bias: float | None) -> None:
-        self._loss, self._is_observed = loss, initial_bias is None
+        self._loss, self._uses_observed_mean = loss, initial_bias is None
         self.fixed = np.float32(initial_bias or 0)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        return {self._loss.variable: self._loss.known_shape()} if self._is_observed else {}
+        return (
+            {self._loss.variable: self._loss.label_stats_shape()}
+            if self._uses_observed_mean
+            else {}
+        )
 
     def logits(self, scores: F32, dense: Mapping[str, F32]) -> F32:
         """Convert scores to logits in place."""
-        if self._is_observed:
+        if self._uses_observed_mean:
             return self._loss.logits(scores, dense[self._loss.variable])
         scores += self.fixed
         return scores
@@ -147,27 +153,33 @@ class BaseRate:
         is_weighted = sampling is not None and sampling.correction == "weight"
         if inputs.batch.weights is not None and type(self._loss) is Loss:
             is_weighted |= inputs.batch.weights.max(initial=0) > 2
-        if is_weighted and self._is_observed and inputs.dense[self._loss.variable][0] <= 0:
+        if is_weighted and self._uses_observed_mean and inputs.dense[self._loss.variable][0] <= 0:
             logits += earlier_log_odds(inputs.batch)
         return logits
 
-    def graph(self, scores: Value, dense: Mapping[str, F32]) -> Value:
+    def to_onnx(self, scores: Value, dense: Mapping[str, F32]) -> Value:
         # Logits are a linear function of scores, so two points determine it.
         points = np.outer([0, _FAR], np.ones(max(len(self._loss.heads), 1))).astype(np.float32)
         offsets, far = self.logits(points, dense)
         return scores.scaled((far - offsets) / _FAR, offsets)
 
-    def by_score(self, dlogits: F32, dense: Mapping[str, F32]) -> F32:
+    def score_gradients(self, dlogits: F32, dense: Mapping[str, F32]) -> F32:
         """Convert logit gradients to gradients with respect to the scores."""
         loss = self._loss
-        return loss.by_score(dlogits, dense[loss.variable]) if self._is_observed else dlogits
+        return (
+            loss.score_gradients(dlogits, dense[loss.variable])
+            if self._uses_observed_mean
+            else dlogits
+        )
 
     def update(self, logits: F32, inputs: Inputs) -> Mapping[str, F32]:
         """Return a batch's update to the label statistics."""
         batch, name = inputs.batch, self._loss.variable
-        if not self._is_observed or batch.labels is None or not batch.size:
+        if not self._uses_observed_mean or batch.labels is None or not batch.size:
             return {}
-        return {name: self._loss.observed(batch.labels, batch.weights, logits, inputs.dense[name])}
+        return {
+            name: self._loss.label_stats(batch.labels, batch.weights, logits, inputs.dense[name])
+        }
 
 
 def earlier_log_odds(batch: Batch) -> F32:

@@ -54,11 +54,11 @@ class PlattScaling:
     memory: float = 500.0
 
     @cached_property
-    def _numbers(self) -> dict[int, int]:
+    def _fid_segments(self) -> dict[int, int]:
         return {fid: number for number, fid in enumerate(self.fids, start=1)}
 
     @cached_property
-    def _fids(self) -> U64:
+    def _fid_array(self) -> U64:
         return np.array(self.fids, np.uint64)
 
     def dense_shape(self) -> DenseShape:
@@ -72,11 +72,11 @@ class PlattScaling:
         """Return the segment of each example, as int64[size]."""
         if self.feature is None or not self.fids:
             return np.zeros(batch.size, np.int64)
-        return self._segments_of(batch.columns[self.feature].fids)
+        return self._lookup_segments(batch.columns[self.feature].fids)
 
-    def _segments_of(self, fids: U64) -> I64:
-        places = np.minimum(np.searchsorted(self._fids, fids), len(self._fids) - 1)
-        found: I64 = np.where(self._fids[places] == fids, places + 1, 0)
+    def _lookup_segments(self, fids: U64) -> I64:
+        places = np.minimum(np.searchsorted(self._fid_array, fids), len(self._fid_array) - 1)
+        found: I64 = np.where(self._fid_array[places] == fids, places + 1, 0)
         return found
 
     def coefficients(self, known: F32) -> tuple[F32, F32]:
@@ -84,20 +84,24 @@ class PlattScaling:
         slopes = np.clip(known[:, _SLOPE], _LEAST_SLOPE, _LARGEST_SLOPE)
         return 1 + slopes, known[:, _OFFSET] - slopes * known[:, _MEAN]
 
-    def corrected(self, logits: F32, segments: I64, known: F32) -> F32:
+    def apply_correction(self, logits: F32, segments: I64, known: F32) -> F32:
         """Return calibrated logits (float32[n]). `logits` must already be corrected for negative sampling."""
         factors, offsets = self.coefficients(known)
         found: F32 = logits * factors[segments] + offsets[segments]
         return found
 
-    def segments_of(self, given: Inputs | Candidates) -> int | I64:
+    def segment_indices(self, given: Inputs | Candidates) -> int | I64:
         """Return the segment of each example (int64[n]), or one int if they share it, which is faster."""
         if self.feature is None or not self.fids:
             return 0
         fids = given.fids_of(self.feature)
-        return self._numbers.get(fids.item(), 0) if len(fids) == 1 else self._segments_of(fids)
+        return (
+            self._fid_segments.get(fids.item(), 0)
+            if len(fids) == 1
+            else self._lookup_segments(fids)
+        )
 
-    def observed(self, batch: Batch, logits: F32, known: F32) -> F32:
+    def batch_update(self, batch: Batch, logits: F32, known: F32) -> F32:
         """Return the scaling update for a batch, in the form that RunningMean merges. logits: float32[size].
 
         This is one Newton step on each segment's logistic loss, separately for the offset and the slope. The
@@ -109,31 +113,33 @@ class PlattScaling:
             return found
         counts = batch.example_counts(batch.labels)
         weights: F64 = np.ones(batch.size) if counts is None else counts.astype(np.float64)
-        whole = logits if batch.sampling is None else logits + np.float32(batch.sampling.shift)
+        whole = (
+            logits if batch.sampling is None else logits + np.float32(batch.sampling.logit_shift)
+        )
         segments = self.segments(batch)
-        predicted = sigmoid(self.corrected(whole, segments, known)).astype(np.float64)
+        predicted = sigmoid(self.apply_correction(whole, segments, known)).astype(np.float64)
         surplus = weights * (batch.labels - predicted)
         spread = weights * predicted * (1 - predicted)
         rows = len(known)
 
-        def total(values: F64) -> F64:
+        def sum_by_segment(values: F64) -> F64:
             return np.bincount(segments, values, rows).astype(np.float64)
 
-        more = total(spread)
+        more = sum_by_segment(spread)
         there = np.flatnonzero(more > 0)
-        means = total(spread * whole)[there] / more[there]
+        means = sum_by_segment(spread * whole)[there] / more[there]
         before = known[there, _KNOWN] > 0
         middle = np.zeros(rows)
         middle[there] = np.where(before, known[there, _MEAN], means)
         apart = whole - middle[segments]
-        variances = total(spread * apart**2)[there] / more[there]
+        variances = sum_by_segment(spread * apart**2)[there] / more[there]
         least = _LARGEST_MOVE * (known[there, _KNOWN] + more[there] + _PRIOR) / more[there]
         found[there, _KNOWN] = more[there]
         found[there, _MEAN], found[there, _VARIANCE] = means, variances
-        step = total(surplus)[there] / more[there]
+        step = sum_by_segment(surplus)[there] / more[there]
         found[there, _OFFSET] = known[there, _OFFSET] + np.clip(step, -least, least)
         varies = np.maximum(known[there, _VARIANCE], _LEAST_VARIANCE)
-        step = total(surplus * apart)[there] / more[there] / varies
+        step = sum_by_segment(surplus * apart)[there] / more[there] / varies
         found[there, _SLOPE] = known[there, _SLOPE] + np.clip(step, -least, least)
         return found
 
@@ -156,23 +162,23 @@ class CalibrationStage(OutputStage):
         # Requests reuse the coefficients of a model version, whose arrays are immutable.
         if self._last is None or self._last[0] is not known or not isinstance(given, Candidates):
             self._last = known, self._scaling.coefficients(known)
-        (factors, offsets), segments = self._last[1], self._scaling.segments_of(given)
+        (factors, offsets), segments = self._last[1], self._scaling.segment_indices(given)
         lacks_shift = self._shift and given.has_labels
         found: F32 = (logits + self._shift if lacks_shift else logits) * factors[segments]
         found += offsets[segments]
         return found - self._shift if lacks_shift else found
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
-        return {self.variable: self._scaling.observed(batch, logits, dense[self.variable])}
+        return {self.variable: self._scaling.batch_update(batch, logits, dense[self.variable])}
 
-    def graph(self, logits: Value, given: GraphInputs) -> Value:
+    def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
         """Add the scaling to an ONNX graph. Segments need the extra input `fids:FEATURE` (int64[n])."""
         scaling = self._scaling
         factors, offsets = scaling.coefficients(given.dense[self.variable])
         if not scaling.fids:
             return logits.scaled(factors[0], offsets[0])
-        fids = logits.graph.input(f"fids:{scaling.feature}", np.int64).expanded(1)
-        own = fids.then("Equal", np.array(scaling.fids, np.uint64).view(np.int64)).floats()
+        fids = logits.graph.add_input(f"fids:{scaling.feature}", np.int64).expand_dims(1)
+        own = fids.apply("Equal", np.array(scaling.fids, np.uint64).view(np.int64)).to_float()
         factor, offset = (
             own @ (values[1:, None] - values[0]) + values[0] for values in (factors, offsets)
         )

@@ -20,7 +20,7 @@ from trilith.model.model import DenseShape
 from trilith.model.stages.normalized import Normaliser
 from trilith.model.stages.stage import InputStage, OutputStage, PipelineSpec
 from trilith.ps.optimizers.kernels import stacking as terms
-from trilith.ps.optimizers.stacking import StackedRegression, add_terms, examples_of
+from trilith.ps.optimizers.stacking import StackedRegression, add_terms, pack_examples
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -57,24 +57,26 @@ class Stacking:
     is_legacy: bool = False
 
     @property
-    def _inputs(self) -> tuple[Statistic, ...]:
+    def _input_statistics(self) -> tuple[Statistic, ...]:
         return () if self.statistics is None else self.statistics.inputs
 
     @property
-    def _pair_counts(self) -> tuple[str, ...]:
+    def _pair_count_names(self) -> tuple[str, ...]:
         end = self.layout.dense_width - self.layout.counted
         return self.layout.numbers[end - self.layout.paired : end]
 
     @cached_property
-    def keeps_model_whole(self) -> bool:
+    def keeps_all_model_inputs(self) -> bool:
         """Whether the model still learns weights for all statistics, which ranks the first slates better."""
-        return not self.is_legacy and any(statistic.context == "rank" for statistic in self._inputs)
+        return not self.is_legacy and any(
+            statistic.context == "rank" for statistic in self._input_statistics
+        )
 
-    def _is_for_model(self, statistic: Statistic) -> bool:
+    def _is_model_input(self, statistic: Statistic) -> bool:
         assert self.statistics is not None  # noqa: S101  # it has this statistic
         if self.required:
             return statistic.name in self.required
-        if statistic.measure == "mean" or self.keeps_model_whole:
+        if statistic.measure == "mean" or self.keeps_all_model_inputs:
             return True
         if self.has_layers and self.is_legacy and self.statistics.depend_on_slate:
             return True
@@ -87,9 +89,13 @@ class Stacking:
     @cached_property
     def inner_layout(self) -> FeatureLayout:
         """The layout of the model beneath the regression."""
-        hidden = {statistic.name for statistic in self._inputs if not self._is_for_model(statistic)}
+        hidden = {
+            statistic.name
+            for statistic in self._input_statistics
+            if not self._is_model_input(statistic)
+        }
         counted = self.layout.counted - len(hidden)
-        hidden.update(self._pair_counts)
+        hidden.update(self._pair_count_names)
         return replace(
             self.layout,
             numbers=tuple(name for name in self.layout.numbers if name not in hidden),
@@ -99,16 +105,18 @@ class Stacking:
         )
 
     @cached_property
-    def linear(self) -> list[str]:
+    def linear_inputs(self) -> list[str]:
         """The inputs whose linear weights the regression learns."""
         # A mean can have any scale. The age of a frequent ID grows with time, so a slope would extrapolate.
         found = [
-            statistic for statistic in self._inputs if statistic.measure not in ("mean", "age")
+            statistic
+            for statistic in self._input_statistics
+            if statistic.measure not in ("mean", "age")
         ]
         # Counts are dropped first, because rates repeat much of them. Short windows are the noisiest.
         found.sort(key=lambda statistic: (statistic.measure == "count", -statistic.window_s))
         found = found[: None if self.is_legacy else _MOST_LINEAR]
-        return [*self._pair_counts, *(statistic.name for statistic in found)]
+        return [*self._pair_count_names, *(statistic.name for statistic in found)]
 
 
 class StatisticsFilter(InputStage):
@@ -120,14 +128,14 @@ class StatisticsFilter(InputStage):
         super().__init__(spec)
         stacking: Stacking = spec.options[STACKING]
         self.layout = stacking.inner_layout
-        self.unweighted = [] if stacking.keeps_model_whole else stacking.linear
-        self._kept = np.flatnonzero(np.isin(spec.layout.numbers, self.layout.numbers))
+        self.unweighted = [] if stacking.keeps_all_model_inputs else stacking.linear_inputs
+        self._kept_columns = np.flatnonzero(np.isin(spec.layout.numbers, self.layout.numbers))
 
     def apply(self, numbers: F32, dense: Mapping[str, F32], updates: dict[str, F32] | None) -> F32:  # noqa: ARG002
-        return numbers.take(self._kept, axis=1)
+        return numbers.take(self._kept_columns, axis=1)
 
-    def graph(self, numbers: Value, dense: Mapping[str, F32]) -> Value:  # noqa: ARG002
-        return numbers.then("Gather", self._kept, axis=1)
+    def to_onnx(self, numbers: Value, dense: Mapping[str, F32]) -> Value:  # noqa: ARG002
+        return numbers.apply("Gather", self._kept_columns, axis=1)
 
 
 class StackingStage(OutputStage):
@@ -152,7 +160,7 @@ class StackingStage(OutputStage):
         names = [self.layout.numbers[at] for at in self._columns]
         linear, slopes = (
             tuple(np.flatnonzero(np.isin(names, chosen)).tolist())
-            for chosen in ([*self._stacking.linear, *self._slopes], self._slopes)
+            for chosen in ([*self._stacking.linear_inputs, *self._slopes], self._slopes)
         )
         stumps = min(max(int(_PER_TERM * len(linear)), _FEWEST_STUMPS), _MOST_STUMPS)
         optimizer = StackedRegression(
@@ -165,39 +173,43 @@ class StackingStage(OutputStage):
 
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
         is_shifted = self._shift and not given.has_labels
-        numbers = self._prepared(given.numbers, given.dense)
+        numbers = self._prepare_inputs(given.numbers, given.dense)
         found: F32 = logits - self._shift if is_shifted else logits.copy()
-        add = terms.add_terms_to_few if numbers.size <= BRIEF else add_terms
+        add = terms.add_terms_holding_gil if numbers.size <= BRIEF else add_terms
         add(np.ascontiguousarray(numbers), self._columns, given.dense[self.variable], found)
         return found + self._shift if is_shifted else found
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         assert batch.labels is not None  # noqa: S101  # training batches have labels
-        numbers = self._prepared(batch.dense, dense)
-        examples = examples_of(numbers, self._columns, logits, batch.labels, batch.weights)
+        numbers = self._prepare_inputs(batch.dense, dense)
+        examples = pack_examples(numbers, self._columns, logits, batch.labels, batch.weights)
         return {self.variable: examples}
 
-    def _prepared(self, numbers: F32, dense: Mapping[str, F32]) -> F32:  # noqa: ARG002
+    def _prepare_inputs(self, numbers: F32, dense: Mapping[str, F32]) -> F32:  # noqa: ARG002
         return numbers
 
-    def graph(self, logits: Value, given: GraphInputs) -> Value:
+    def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
         known = given.dense[self.variable]
         first = terms.INPUTS + len(self._columns)
         (intercept, *_), (slope, center, *_) = known[: terms.INPUTS]
-        bounded = (logits - self._shift).then("Clip", -terms.LARGEST_LOGIT, terms.LARGEST_LOGIT)
+        bounded = (logits - self._shift).apply("Clip", -terms.LARGEST_LOGIT, terms.LARGEST_LOGIT)
         found: Value = logits + (bounded - center).scaled(slope, intercept)
-        plain = given.numbers.then("Gather", self._columns, axis=1)
+        plain = given.numbers.apply("Gather", self._columns, axis=1)
         used = np.maximum(known[first:, terms.INPUT].astype(np.int64) - terms.INPUTS, 0)
-        split = plain.then("Gather", used, axis=1)
+        split = plain.apply("Gather", used, axis=1)
         for raw, values, rows in (
             (
                 plain,
-                plain.then("Clip", -terms.LARGEST_INPUT, terms.LARGEST_INPUT),
+                plain.apply("Clip", -terms.LARGEST_INPUT, terms.LARGEST_INPUT),
                 known[terms.INPUTS : first],
             ),
-            (split, split.then("Greater", known[first:, terms.THRESHOLD]).floats(), known[first:]),
+            (
+                split,
+                split.apply("Greater", known[first:, terms.THRESHOLD]).to_float(),
+                known[first:],
+            ),
         ):
-            centered = raw.then("IsNaN").then("Where", 0.0, values - rows[:, terms.MEAN])
+            centered = raw.apply("IsNaN").apply("Where", 0.0, values - rows[:, terms.MEAN])
             found += centered @ rows[:, terms.WEIGHT, None]
         return found
 
@@ -222,16 +234,16 @@ class NumericStackingStage(StackingStage):
     def is_used(cls, spec: PipelineSpec) -> bool:
         return cls.name in spec.options and isinstance(spec.loss, NumericLoss)
 
-    def _prepared(self, numbers: F32, dense: Mapping[str, F32]) -> F32:
+    def _prepare_inputs(self, numbers: F32, dense: Mapping[str, F32]) -> F32:
         return self._normaliser.apply(numbers, dense, None)
 
-    def _scores(self, logits: F32, known: F32) -> F32:
+    def _logits_to_scores(self, logits: F32, known: F32) -> F32:
         base = np.float32(self._loss.base_logit(known.item(1)))
         return (logits - base) / np.float32(self._loss.score_unit(known) or np.inf)
 
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
         known = given.dense[self._loss.variable]
-        scores = self._scores(logits, known)
+        scores = self._logits_to_scores(logits, known)
         return logits + np.float32(self._loss.score_unit(known)) * (
             super().apply(scores, given) - scores
         )
@@ -239,8 +251,11 @@ class NumericStackingStage(StackingStage):
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         assert batch.labels is not None  # noqa: S101  # training batches have labels
         # Statistics that include the batch bound its relative labels, even if all earlier labels were equal.
-        known = self._loss.known_for(batch.labels, dense[self._loss.variable])
-        scores, labels = self._scores(logits, known), self._loss.relative(batch.labels, known)
+        known = self._loss.updated_stats(batch.labels, dense[self._loss.variable])
+        scores, labels = (
+            self._logits_to_scores(logits, known),
+            self._loss.normalize_labels(batch.labels, known),
+        )
         scores[logits == 0] = 0  # before its first label, a model predicts 0 and not the mean
         # A sample's logit is bounded. Keep its error, which a model that extrapolates well does not have.
         excess = scores - scores.clip(-terms.LARGEST_LOGIT, terms.LARGEST_LOGIT)
@@ -250,15 +265,15 @@ class NumericStackingStage(StackingStage):
             labels += 1
         return super().update(scores, replace(batch, labels=labels), dense)
 
-    def graph(self, logits: Value, given: GraphInputs) -> Value:
+    def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
         known = given.dense[self._loss.variable]
         base, unit = self._loss.base_logit(known.item(1)), self._loss.score_unit(known)
         scores = (logits - np.float32(base)).scaled(1 / (unit or np.inf), 0.0)
-        given = given._replace(numbers=self._normaliser.graph(given.numbers, given.dense))
-        return super().graph(scores, given).scaled(unit, base)
+        given = given._replace(numbers=self._normaliser.to_onnx(given.numbers, given.dense))
+        return super().to_onnx(scores, given).scaled(unit, base)
 
 
-def stacking_of(model: object) -> Stacking | None:
+def get_stacking(model: object) -> Stacking | None:
     """Return the stacking settings of a job's model, or None if it is not stacked."""
     spec = getattr(model, "spec", None)
     return spec.options.get(STACKING) if isinstance(spec, PipelineSpec) else None

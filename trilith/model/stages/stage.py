@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.model.assembly.assemble import select
-from trilith.model.graph import joined
+from trilith.model.assembly.assemble import select_rows
+from trilith.model.graph import concat_tensors
 from trilith.model.loss import LOGISTIC, Loss
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class InputStage(Stage, ABC):
         """Return the transformed inputs. In training, also add the variable's update to `updates`."""
 
     @abstractmethod
-    def graph(self, numbers: Value, dense: Mapping[str, F32]) -> Value:
+    def to_onnx(self, numbers: Value, dense: Mapping[str, F32]) -> Value:
         """Add apply() to an ONNX graph."""
 
 
@@ -86,7 +86,7 @@ class OffsetStage(Stage, ABC):
         """Return the variable's update after a training batch, if any."""
 
     @abstractmethod
-    def graph(self, given: GraphInputs) -> Value:
+    def to_onnx(self, given: GraphInputs) -> Value:
         """Add offsets() to an ONNX graph."""
 
     def preload(self, dense: Mapping[str, F32]) -> None:
@@ -112,7 +112,7 @@ class OutputStage(Stage, ABC):
         """Return the variable's update for a non-empty training batch and its uncorrected logits."""
 
     @abstractmethod
-    def graph(self, logits: Value, given: GraphInputs) -> Value:
+    def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
         """Add apply() to an ONNX graph."""
 
 
@@ -120,7 +120,7 @@ class LabelStage(OutputStage):
     """Runs an output stage on one label of a multi-task model, with the variable `STAGE:LABEL`."""
 
     def __init__(self, stage: OutputStage, labels: Sequence[str], label: str) -> None:
-        self._stage, self._at, self._width = stage, labels.index(label), len(labels)
+        self._stage, self._label_index, self._width = stage, labels.index(label), len(labels)
         self.name, self.layout = stage.name, stage.layout
         self.variable = stage.variable = f"{stage.name}:{label}"
 
@@ -129,18 +129,18 @@ class LabelStage(OutputStage):
 
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
         found = logits.copy()
-        found[:, self._at] = self._stage.apply(logits[:, self._at], given)
+        found[:, self._label_index] = self._stage.apply(logits[:, self._label_index], given)
         return found
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         assert batch.labels is not None  # noqa: S101  # training batches have labels
-        rows = np.flatnonzero(~np.isnan(batch.labels[:, self._at]))
-        own = replace(batch, labels=batch.labels[:, self._at])
+        rows = np.flatnonzero(~np.isnan(batch.labels[:, self._label_index]))
+        own = replace(batch, labels=batch.labels[:, self._label_index])
         if len(rows) < batch.size:
-            own = select(own, rows)
-        return self._stage.update(logits[rows, self._at], own, dense) if len(rows) else {}
+            own = select_rows(own, rows)
+        return self._stage.update(logits[rows, self._label_index], own, dense) if len(rows) else {}
 
-    def graph(self, logits: Value, given: GraphInputs) -> Value:
+    def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
         columns = [logits.columns(at, at + 1) for at in range(self._width)]
-        columns[self._at] = self._stage.graph(columns[self._at], given)
-        return joined(columns)
+        columns[self._label_index] = self._stage.to_onnx(columns[self._label_index], given)
+        return concat_tensors(columns)

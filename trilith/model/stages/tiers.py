@@ -48,11 +48,11 @@ class FrozenBase(Protocol):
 class FrozenBases(Protocol):
     """A thread-safe source of the versions of a base model."""
 
-    def base(self, number: int) -> FrozenBase:
+    def get_base_model(self, number: int) -> FrozenBase:
         """Return base model `number` (0: the newest), loading it if needed. Raises PsError if it is gone."""
         ...
 
-    def newest(self) -> int:
+    def newest_number(self) -> int:
         """Return the number of the newest loaded base model, or 0 if there is none. Does not block."""
         ...
 
@@ -69,19 +69,19 @@ class BaseModelStage(OffsetStage):
         super().__init__(spec)
         self._bases: FrozenBases = spec.options[BASE]
         # This reference keeps the current base model in memory. For inference, only preload() sets it.
-        self._kept: FrozenBase | None = None
+        self._current_base: FrozenBase | None = None
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         return {BASE: DenseShape((4,), optimizer=RunningMean(group=4, horizon=1.0))}
 
     def offsets(self, batch: Batch, dense: Mapping[str, F32]) -> F32:
         """Return the base model's logits (float32[size]). Raises PsError if that model is gone."""
-        number = number_of(dense[BASE])
-        base = self._kept
+        number = base_model_number(dense[BASE])
+        base = self._current_base
         if base is None or base.number != number:
-            base = self._bases.base(number)
+            base = self._bases.get_base_model(number)
             if batch.labels is not None:
-                self._kept = base
+                self._current_base = base
         layout = base.layout
         columns = {field.name: batch.columns[field.name] for field in layout.fields}
         numbers = [self.layout.numbers.index(name) for name in layout.numbers]
@@ -89,20 +89,20 @@ class BaseModelStage(OffsetStage):
 
     def update(self, dense: Mapping[str, F32]) -> dict[str, F32]:
         """Return the gradient that switches to a newer base model version, or {} if there is none."""
-        newest = self._bases.newest()
-        return {BASE: base_update(newest)} if newest > number_of(dense[BASE]) else {}
+        newest = self._bases.newest_number()
+        return {BASE: base_update(newest)} if newest > base_model_number(dense[BASE]) else {}
 
-    def graph(self, given: GraphInputs) -> Value:  # noqa: ARG002
+    def to_onnx(self, given: GraphInputs) -> Value:  # noqa: ARG002
         raise ModelError("this model does not support ONNX export; export it with --format parquet")
 
     def preload(self, dense: Mapping[str, F32]) -> None:
         """Load the base model version recorded in the dense variables. Raises PsError if it no longer exists."""
-        self._bases.newest()  # start loading it before it is selected
+        self._bases.newest_number()  # start loading it before it is selected
         if BASE not in dense:
             return
-        number = number_of(dense[BASE])
-        if self._kept is None or self._kept.number != number:
-            self._kept = self._bases.base(number)
+        number = base_model_number(dense[BASE])
+        if self._current_base is None or self._current_base.number != number:
+            self._current_base = self._bases.get_base_model(number)
 
 
 def base_update(number: int) -> F32:
@@ -111,7 +111,7 @@ def base_update(number: int) -> F32:
     return np.array([_REPLACES, *words], np.float32)
 
 
-def number_of(variable: F32) -> int:
+def base_model_number(variable: F32) -> int:
     """Return the base model number stored in the variable, or 0 if there is none yet."""
     first, second, third = (int(word) for word in variable[1:].tolist())
     return first << 2 * _WORD_BITS | second << _WORD_BITS | third

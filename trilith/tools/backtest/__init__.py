@@ -1,4 +1,4 @@
 """Compare online training with periodic retraining on a job's own log (ADR 0099).
 
-Interface: `run.backtest_plan`, `run.backtest`, `schedule.ScheduleError`, `findings` and `page`.
+Interface: `run.backtest_plan`, `run.run_backtest`, `schedule.ScheduleError`, `findings` and `page`.
 """

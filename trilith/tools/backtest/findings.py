@@ -11,11 +11,11 @@ from trilith.tools.backtest.methods import BaseRate, FromScratch, WarmStart
 from trilith.tools.backtest.trees import MOST_EXAMPLES, BoostedTrees
 from trilith.tools.compare.findings import LEVEL
 from trilith.tools.compare.paired import (
-    auc_of,
-    calibration_of,
-    differences,
     loss_difference,
     mean_loss,
+    metric_differences,
+    overall_auc,
+    overall_calibration,
 )
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class BacktestFindings:
     methods: tuple[MethodFinding, ...]
 
 
-def findings(result: Backtest, notes: Sequence[str] = ()) -> BacktestFindings:
+def summarize_backtest(result: Backtest, notes: Sequence[str] = ()) -> BacktestFindings:
     """Compare each method with online training, and decide. `notes` are added to the result's own."""
     online = result.methods[0]
     level = 1.0 - (1.0 - LEVEL) / (len(result.methods) - 1)
@@ -75,24 +75,24 @@ def findings(result: Backtest, notes: Sequence[str] = ()) -> BacktestFindings:
         MethodFinding(
             name=method.name,
             loss=mean_loss(method.blocks),
-            auc=auc_of(method.blocks),
-            calibration=calibration_of(method.blocks),
+            auc=overall_auc(method.blocks),
+            calibration=overall_calibration(method.blocks),
             against_online=None
             if method is online
-            else differences(method.blocks, online.blocks, level=level),
+            else metric_differences(method.blocks, online.blocks, level=level),
             cpu_s_per_period=method.cpu_s,
             loss_by_period=method.losses,
         )
         for method in result.methods
     )
     loss_name = "squared error" if online.blocks.histograms is None else "log loss"
-    answer, verdict = _verdict(result, loss_name, level)
+    answer, verdict = _decide_verdict(result, loss_name, level)
     if not result.has_delay:
         verdict += " (optimistic: the job has no label delay)"
     return BacktestFindings(
         answer=answer,
         verdict=f"{verdict}.",
-        notes=(*_notes(result), *notes),
+        notes=(*_build_notes(result), *notes),
         has_label_delay=result.has_delay,
         every_s=result.schedule.every_s,
         examples=result.examples,
@@ -103,7 +103,7 @@ def findings(result: Backtest, notes: Sequence[str] = ()) -> BacktestFindings:
     )
 
 
-def _verdict(result: Backtest, loss: str, level: float) -> tuple[Answer, str]:
+def _decide_verdict(result: Backtest, loss: str, level: float) -> tuple[Answer, str]:
     """Compare online training with the best other model, if any model beats the base rate."""
     [base] = (method for method in result.methods if method.name == BaseRate.name)
     online, *others = (method for method in result.methods if method is not base)
@@ -112,17 +112,17 @@ def _verdict(result: Backtest, loss: str, level: float) -> tuple[Answer, str]:
     gain = loss_difference(base.blocks, best.blocks, level=level)
     gap = loss_difference(rival.blocks, online.blocks, level=level)
     # AUC has no interval if all positives or all negatives are in one block of the log.
-    auc = differences(rival.blocks, online.blocks, level=level).auc
+    auc = metric_differences(rival.blocks, online.blocks, level=level).auc
     lacks_a_class = online.blocks.histograms is not None and (auc is None or auc.margin is None)
     if gain is None or gap is None or gap.margin is None or lacks_a_class:
         return (
             "unclear",
             "Unclear: too few examples of each label were scored to compare the methods",
         )
-    if gain.value <= 0 or not gain.is_clear:
+    if gain.value <= 0 or not gain.is_significant:
         return "unclear", f"Unclear: no model has a significantly lower {loss} than the base rate"
     name = f"{_IN_A_SENTENCE.get(rival.name, rival.name)} every {format_duration(result.schedule.every_s)}"
-    if not gap.is_clear:
+    if not gap.is_significant:
         return "unclear", (
             f"Unclear: the {loss} of online training does not differ significantly from that of the "
             f"best alternative, {name}"
@@ -137,7 +137,7 @@ def _verdict(result: Backtest, loss: str, level: float) -> tuple[Answer, str]:
     return "no", f"No: the {loss} of {name} is {lower} than that of online training"
 
 
-def _notes(result: Backtest) -> list[str]:
+def _build_notes(result: Backtest) -> list[str]:
     schedule, notes = result.schedule, [] if result.has_delay else [_OPTIMISTIC]
     if len(schedule.periods) < schedule.usable:
         notes.append(
@@ -146,12 +146,12 @@ def _notes(result: Backtest) -> list[str]:
         )
     if schedule.unordered:
         notes.append(
-            f"{formatting.count(schedule.unordered, 'example')} came out of time order, which makes the "
+            f"{formatting.format_count(schedule.unordered, 'example')} came out of time order, which makes the "
             "replay less realistic; source.order_by sorts the log"
         )
     if result.rejected:
         notes.append(
-            f"left out {formatting.count(result.rejected, 'invalid record')}; `trilith train` lists the "
+            f"left out {formatting.format_count(result.rejected, 'invalid record')}; `trilith train` lists the "
             "reasons"
         )
     has_trees = any(method.name == BoostedTrees.name for method in result.methods)

@@ -9,16 +9,16 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.features.lookup import LookupBuilder
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
 from trilith.tools.backtest.replay import first_label
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
-from trilith.worker.stages import Stages
-from trilith.worker.step import predicted
+from trilith.worker.stages import StageTimer
+from trilith.worker.step import predict_batch
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import Prepared
+from trilith.worker.stream.preparation import PreparedBatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 ROWS_AT_ONCE = 8_192
 
 
-class Method(Protocol):
+class RetrainingMethod(Protocol):
     """A way to retrain periodically. Examples are given as row numbers of the log.
 
     is_incremental: Whether retrain() only trains on the examples that are new since its last call.
@@ -57,7 +57,7 @@ class BaseRate:
     is_incremental = False
 
     def __init__(self, log: ReplayedLog, *, of_numbers: bool) -> None:
-        self._log, self._of_numbers = log, of_numbers
+        self._log, self._is_regression = log, of_numbers
         self.mean = 0.0
 
     def retrain(self, known: I64) -> None:
@@ -65,7 +65,7 @@ class BaseRate:
         known = known[~np.isnan(labels[known])]
         counts = np.ones(len(known)) if weights is None else weights[known].astype(np.float64)
         # A rate starts from one label of 0.5, so that it is never 0 or 1.
-        prior = 0.0 if self._of_numbers else 1.0
+        prior = 0.0 if self._is_regression else 1.0
         self.mean = float((counts @ labels[known] + prior / 2) / (counts.sum() + prior or 1.0))
 
     def predict(self, rows: I64) -> F32:
@@ -86,20 +86,22 @@ class WarmStart:
         self._model = plan.make_model()
         self._lookups = LookupBuilder(plan.examples.features.layout.tables)
         self._random = np.random.default_rng(plan.train.seed)
-        self._known = self._offset = 0
-        self._reset()
+        self._known_count = self._offset = 0
+        self._reset_model()
 
     def retrain(self, known: I64) -> None:
         # As in any batch job, the order is random. In time order, the model would fit the last minutes.
         for number in range(self._plan.train.passes):
-            self._train(self._random.permutation(known[self._known :]), is_repeat=number > 0)
-        self._known = len(known)
+            self._train(self._random.permutation(known[self._known_count :]), is_repeat=number > 0)
+        self._known_count = len(known)
 
     def predict(self, rows: I64) -> F32:
-        batch = select(replace(self._log.examples, labels=None, weights=None, sampling=None), rows)
-        return first_label(predicted(self._model, self._client, self._lookups, batch))
+        batch = select_rows(
+            replace(self._log.examples, labels=None, weights=None, sampling=None), rows
+        )
+        return first_label(predict_batch(self._model, self._client, self._lookups, batch))
 
-    def _reset(self) -> None:
+    def _reset_model(self) -> None:
         """Start with new weights. The examples already have their statistics, so the learner adds none."""
         plan = self._plan
         self._client = RoutingClient([Shard(spec) for spec in plan.shards])
@@ -107,23 +109,27 @@ class WarmStart:
             plan.train.metrics, grain=plan.train.grain or "batch", shards=plan.shards
         )
         layout = plan.examples.features.layout
-        self._learners = LearnerFactory(plan.make_model(), layout, settings, Stages(self._clock))
+        self._learners = LearnerFactory(
+            plan.make_model(), layout, settings, StageTimer(self._clock)
+        )
         self._learner = self._learners.make_learner(self._client)
-        self._known = self._offset = 0
+        self._known_count = self._offset = 0
 
     def _train(self, rows: I64, *, is_repeat: bool) -> None:
-        batches = (batch.repeated_from(0) if is_repeat else batch for batch in self._batches(rows))
-        for ready in self._learners.readied(batches, self._learner):
-            self._learner.offer(ready)
-            self._learner.advance()
+        batches = (
+            batch.mark_repeated(0) if is_repeat else batch for batch in self._iter_batches(rows)
+        )
+        for ready in self._learners.prepare_batches(batches, self._learner):
+            self._learner.enqueue(ready)
+            self._learner.train_next()
             self._learner.collect()
             self._between_batches()
 
-    def _batches(self, rows: I64) -> Iterator[Prepared]:
+    def _iter_batches(self, rows: I64) -> Iterator[PreparedBatch]:
         """Yield the examples as the next batches of a stream."""
         size = self._plan.train.batch_size
-        for chunk in chunks(rows, size * max(1, ROWS_AT_ONCE // size)):
-            batch = select(self._log.examples, chunk)
+        for chunk in iter_chunks(rows, size * max(1, ROWS_AT_ONCE // size)):
+            batch = select_rows(self._log.examples, chunk)
             begin, self._offset = self._offset, self._offset + batch.size
             places = np.arange(begin, self._offset)
             columns = pa.RecordBatch.from_arrays([arrow_array(chunk)], ["row"])
@@ -137,7 +143,7 @@ class WarmStart:
                 columns=columns,
                 event_ts_us=batch.event_ts_us,
             )
-            yield from Prepared(records, batch).split_every(size)
+            yield from PreparedBatch(records, batch).split_every(size)
 
 
 class FromScratch(WarmStart):
@@ -147,11 +153,11 @@ class FromScratch(WarmStart):
     is_incremental = False
 
     def retrain(self, known: I64) -> None:
-        self._reset()
+        self._reset_model()
         super().retrain(known)
 
 
-def chunks(rows: I64, size: int = ROWS_AT_ONCE) -> Iterator[I64]:
+def iter_chunks(rows: I64, size: int = ROWS_AT_ONCE) -> Iterator[I64]:
     """Yield consecutive parts of `rows` with at most `size` elements each."""
     for begin in range(0, len(rows), size):
         yield rows[begin : begin + size]

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from trilith.base import formatting
 from trilith.base.units import format_duration
 from trilith.tools.backtest.methods import BaseRate
-from trilith.tools.compare.page import signed
-from trilith.tools.report.charts import Level, LineChart, Series
+from trilith.tools.compare.page import format_difference
+from trilith.tools.report.charts import LineChart, ReferenceLine, Series
 from trilith.tools.report.intervals import ConfidenceInterval, interval_chart
 from trilith.tools.report.page import DataTable, Page, Plot, Tile
 from trilith.worker.metrics.verdict import Verdict
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def backtest_title(job: str, found: BacktestFindings) -> str:
     """Describe the job and the scored examples in one line."""
-    periods = formatting.count(len(found.periods_us), "period")
+    periods = formatting.format_count(len(found.periods_us), "period")
     return f"{job}: {found.examples:,} examples in {periods} of {format_duration(found.every_s)}"
 
 
@@ -30,10 +30,13 @@ def backtest_table(found: BacktestFindings) -> DataTable:
     has_auc = found.methods[0].auc is not None
     rows = []
     for method in found.methods:
-        loss, auc = formatting.metric(method.loss), formatting.metric(method.auc)
+        loss, auc = formatting.format_metric(method.loss), formatting.format_metric(method.auc)
         if (apart := method.against_online) is not None:
-            loss, auc = f"{loss} {signed(apart.loss)}", f"{auc} {signed(apart.auc)}"
-        cpu = formatting.seconds(method.cpu_s_per_period)
+            loss, auc = (
+                f"{loss} {format_difference(apart.loss)}",
+                f"{auc} {format_difference(apart.auc)}",
+            )
+        cpu = formatting.format_seconds(method.cpu_s_per_period)
         rows.append((method.name, loss, *[auc] * has_auc, cpu))
     return DataTable(
         "Methods",
@@ -55,7 +58,7 @@ def backtest_page(title: str, found: BacktestFindings) -> Page:
         subtitle=title,
         verdict=Verdict({"yes": True, "no": False}.get(found.answer), found.verdict),
         tiles=(
-            Tile(f"Lowest {found.loss_name}", best.name, formatting.metric(best.loss)),
+            Tile(f"Lowest {found.loss_name}", best.name, formatting.format_metric(best.loss)),
             Tile("Retraining period", format_duration(found.every_s)),
             Tile("Scored examples", f"{found.examples:,}"),
             Tile("Label delay", "replayed")
@@ -99,8 +102,8 @@ def _period_plots(found: BacktestFindings, models: Sequence[MethodFinding]) -> l
         label,
         tuple(series),
         "{:+.4f}",
-        levels=(Level(0.0, online.name),),
+        levels=(ReferenceLine(0.0, online.name),),
         x_is_time=True,
     )
     caption = "Below the dotted line, a method was better than online training."
-    return [Plot.of("By period", caption, chart, legend=series)]
+    return [Plot.from_chart("By period", caption, chart, legend=series)]

@@ -10,8 +10,8 @@ import numpy as np
 from trilith.base.clock import thread_cpu_s
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ingest.joiner.delayed import KNOWN, column_of
-from trilith.model.assembly.assemble import concatenated
+from trilith.ingest.joiner.delayed import KNOWN, delay_column
+from trilith.model.assembly.assemble import concat_batches
 from trilith.model.batch import Batch, FidColumn
 
 if TYPE_CHECKING:
@@ -54,28 +54,28 @@ def first_label(values: F32) -> F32:
     return values if values.ndim == 1 else values[:, 0]
 
 
-def replay(
+def replay_log(
     plan: Plan, folder: Path, clock: Clock, stop: threading.Event, show: Callable[[str], None]
 ) -> ReplayedLog | None:
     """Train the job in one pass, and write its examples to `folder`. Return None if there are none.
 
     Raises the errors of LocalRun.run(), and RunError if the folder cannot hold the examples.
     """
-    spill = _Spill(folder, show)
+    spill = _ExampleSpill(folder, show)
     once = replace(plan, train=replace(plan.train, passes=1))
     with LocalRun(once, clock=clock, serve=False, on_batch=spill.add) as run:
         progress = run.run(stop)
     return spill.finish(rejected=sum(progress.quarantined.values()))
 
 
-def _behind_us(event_us: I64, positions: I64) -> I64:
+def _compute_behind_us(event_us: I64, positions: I64) -> I64:
     """Return ReplayedLog.behind_us. `positions` holds partitions and offsets, int64[n, 2]."""
     order = np.lexsort(positions.T[::-1])
     parts = np.split(event_us[order], np.flatnonzero(np.diff(positions[order, 0])) + 1)
     return np.concatenate([np.maximum.accumulate(times) - times for times in parts])
 
 
-class _Spill:
+class _ExampleSpill:
     """Appends each array of the examples to a file of its own."""
 
     def __init__(self, folder: Path, show: Callable[[str], None]) -> None:
@@ -96,7 +96,7 @@ class _Spill:
         now_s, known_us = thread_cpu_s(), batch.event_ts_us
         self._cpu_s = now_s - self._writing_s
         if KNOWN in records.columns.schema.names:
-            known_us = np.maximum(known_us, column_of(records.columns, KNOWN))
+            known_us = np.maximum(known_us, delay_column(records.columns, KNOWN))
         numbers = [
             self._partitions.setdefault(n, len(self._partitions)) for n in records.partitions
         ]
@@ -106,56 +106,56 @@ class _Spill:
         self._examples += batch.size
         self._show(f"training online: {self._examples:,} examples")
         if self._examples - self._written >= _WRITTEN_TOGETHER:
-            self._write()
+            self._flush_pending()
         self._writing_s += thread_cpu_s() - now_s
 
     def finish(self, *, rejected: int) -> ReplayedLog | None:
-        self._write()
+        self._flush_pending()
         if self._last is None:
             return None
         columns = {
-            name: FidColumn(self._read(f"fids-{number}"), self._read(f"offsets-{number}"))
+            name: FidColumn(self._map_array(f"fids-{number}"), self._map_array(f"offsets-{number}"))
             for number, name in enumerate(self._last.columns)
         }
         examples = Batch(
-            *(self._examples, columns, self._read("dense"), self._read("event")),
-            labels=self._read("labels"),
-            weights=self._read("weights"),
+            *(self._examples, columns, self._map_array("dense"), self._map_array("event")),
+            labels=self._map_array("labels"),
+            weights=self._map_array("weights"),
             sampling=self._last.sampling,
         )
-        labels = first_label(self._read("labels"))
+        labels = first_label(self._map_array("labels"))
         return ReplayedLog(
             examples=examples,
-            known_us=self._read("known"),
-            behind_us=_behind_us(examples.event_ts_us, self._read("positions")),
+            known_us=self._map_array("known"),
+            behind_us=_compute_behind_us(examples.event_ts_us, self._map_array("positions")),
             labels=labels,
             weights=examples.example_counts(labels),
-            online=first_label(self._read("served")),
+            online=first_label(self._map_array("served")),
             rejected=rejected,
             cpu_s=self._cpu_s,
         )
 
-    def _write(self) -> None:
+    def _flush_pending(self) -> None:
         if not self._waiting:
             return
         batches, known_us, positions = zip(*self._waiting, strict=True)
-        batch = self._last = concatenated(batches)
-        self._append("known", np.concatenate(known_us))
-        self._append("positions", np.concatenate(positions))
-        self._append("event", batch.event_ts_us)
+        batch = self._last = concat_batches(batches)
+        self._append_array("known", np.concatenate(known_us))
+        self._append_array("positions", np.concatenate(positions))
+        self._append_array("event", batch.event_ts_us)
         for name in ("dense", "labels", "weights", "served"):
             if (values := getattr(batch, name)) is not None:
-                self._append(name, values)
+                self._append_array(name, values)
         for number, column in enumerate(batch.columns.values()):
             fids, offsets = f"fids-{number}", f"offsets-{number}"
             if column.offsets is not None and offsets not in self._rows:
-                self._append(offsets, np.arange(self._written + 1))  # one ID each, so far
+                self._append_array(offsets, np.arange(self._written + 1))  # one ID each, so far
             if offsets in self._rows:
-                self._append(offsets, self._rows.get(fids, 0) + np.cumsum(column.lengths))
-            self._append(fids, column.fids)
+                self._append_array(offsets, self._rows.get(fids, 0) + np.cumsum(column.lengths))
+            self._append_array(fids, column.fids)
         self._waiting, self._written = [], self._examples
 
-    def _append(self, name: str, values: Any) -> None:
+    def _append_array(self, name: str, values: Any) -> None:
         self._empty[name] = values[:0].copy()
         self._rows[name] = self._rows.get(name, 0) + len(values)
         try:
@@ -167,7 +167,7 @@ class _Spill:
                 "a folder with more space, or shorten the log with --max-examples"
             ) from error
 
-    def _read(self, name: str) -> Any:
+    def _map_array(self, name: str) -> Any:
         """Map a file into memory, or return None if nothing was appended to it."""
         if name not in self._rows:
             return None

@@ -13,15 +13,15 @@ import numpy as np
 from trilith.base.clock import thread_cpu_s
 from trilith.cluster.errors import RunError
 from trilith.job import load_job
-from trilith.job.plan import with_options
-from trilith.job.planner import resolve
-from trilith.tools.backtest.methods import BaseRate, FromScratch, WarmStart, chunks
-from trilith.tools.backtest.replay import replay
-from trilith.tools.backtest.schedule import LEAST_LABELS, ScheduleError, schedule
+from trilith.job.plan import with_cli_overrides
+from trilith.job.planner import resolve_plan
+from trilith.tools.backtest.methods import BaseRate, FromScratch, WarmStart, iter_chunks
+from trilith.tools.backtest.replay import replay_log
+from trilith.tools.backtest.schedule import LEAST_LABELS, ScheduleError, build_schedule
 from trilith.tools.backtest.trees import BoostedTrees
 from trilith.tools.compare.blocks import BlockSums
-from trilith.tools.compare.comparison import training_only
-from trilith.tools.compare.configurations import comparable
+from trilith.tools.compare.comparison import training_only_plan
+from trilith.tools.compare.configurations import make_comparable
 from trilith.tools.compare.paired import mean_loss
 
 if TYPE_CHECKING:
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.base.clock import Clock
     from trilith.job.plan import Plan
-    from trilith.tools.backtest.methods import Method
+    from trilith.tools.backtest.methods import RetrainingMethod
     from trilith.tools.backtest.replay import ReplayedLog
     from trilith.tools.backtest.schedule import RetrainingPeriod, Schedule
-    from trilith.tools.compare.blocks import Blocks
+    from trilith.tools.compare.blocks import LossBlocks
 
 ONLINE = "online"
 
@@ -45,7 +45,7 @@ class MethodScores:
     """One method's sums over the scored examples, its mean loss in each period, and its CPU time per period."""
 
     name: str
-    blocks: Blocks
+    blocks: LossBlocks
     losses: tuple[float | None, ...]
     cpu_s: float
 
@@ -76,21 +76,21 @@ def backtest_plan(
 
     Raises JobFileError if the job cannot be backtested, and SourceError if its data is missing.
     """
-    job, notes = comparable(load_job(job_file), "backtest")
+    job, notes = make_comparable(load_job(job_file), "backtest")
     settings = job.settings
     source: Any = settings.source
     if getattr(source, "follow", None):
         source = source.model_copy(update={"follow": False})
         job = replace(job, settings=settings.model_copy(update={"source": source}))
-    plan = with_options(resolve(job), max_examples=max_examples, keep_going=keep_going)
+    plan = with_cli_overrides(resolve_plan(job), max_examples=max_examples, keep_going=keep_going)
     if plan.train.delay is not None and plan.train.max_examples is not None:
         notes.append(
             "if max_examples ends the log early, examples whose labels still wait are not scored"
         )
-    return training_only(plan), notes
+    return training_only_plan(plan), notes
 
 
-def backtest(
+def run_backtest(
     plan: Plan,
     clock: Clock,
     stop: threading.Event,
@@ -114,12 +114,12 @@ def backtest(
         show(step)
 
     with TemporaryDirectory(prefix="trilith-backtest-") as folder:
-        log = replay(plan, Path(folder), clock, stop, show)
+        log = replay_log(plan, Path(folder), clock, stop, show)
         if stop.is_set():
             return None
         if log is None:
             raise ScheduleError("the log has no valid examples; `trilith job validate` shows why")
-        planned = schedule(
+        planned = build_schedule(
             log.examples.event_ts_us, log.known_us, log.behind_us, every_s, max_periods
         )
         # Compile the kernels first, so that no method is charged for that.
@@ -129,7 +129,7 @@ def backtest(
         )
         unused.retrain(few)
         unused.predict(few)
-        methods: list[Method] = [
+        methods: list[RetrainingMethod] = [
             kind(plan, log, clock, between_batches) for kind in (WarmStart, FromScratch)
         ]
         if lightgbm is not None:
@@ -147,7 +147,9 @@ def backtest(
             return None
         done = replace(planned, periods=planned.periods[: len(results)])
         online = [log.online[period.scored] for period in done.periods]
-        scores = [_scores(ONLINE, online, log.cpu_s / done.total, log, done, of_numbers=of_numbers)]
+        scores = [
+            _method_scores(ONLINE, online, log.cpu_s / done.total, log, done, of_numbers=of_numbers)
+        ]
         for method, own in zip(methods, zip(*results, strict=True), strict=True):
             # An incremental method also trains on the periods that are not scored.
             trained = done.periods[-1].number if method.is_incremental else len(own)
@@ -156,7 +158,7 @@ def backtest(
             )
             predictions = [result.predictions for result in own]
             scores.append(
-                _scores(method.name, predictions, cpu_s, log, done, of_numbers=of_numbers)
+                _method_scores(method.name, predictions, cpu_s, log, done, of_numbers=of_numbers)
             )
         examples = sum(int(np.isfinite(log.labels[period.scored]).sum()) for period in done.periods)
         if not len(scores[0].blocks):
@@ -175,12 +177,12 @@ class _PeriodResult:
 
 
 def _run_period(
-    method: Method, period: RetrainingPeriod, between_batches: Callable[[], None]
+    method: RetrainingMethod, period: RetrainingPeriod, between_batches: Callable[[], None]
 ) -> _PeriodResult:
     began_s = thread_cpu_s()
     method.retrain(period.known)
     trained_s, predictions = thread_cpu_s(), []
-    for rows in chunks(period.scored):
+    for rows in iter_chunks(period.scored):
         predictions.append(method.predict(rows))
         between_batches()
     found = np.concatenate(predictions)
@@ -192,7 +194,7 @@ def _run_period(
     return _PeriodResult(found, trained_s - began_s, thread_cpu_s() - trained_s)
 
 
-def _scores(
+def _method_scores(
     name: str,
     predictions: Sequence[F32],
     cpu_s: float,

@@ -62,7 +62,7 @@ class Schedule:
     unordered: int
 
 
-def schedule(
+def build_schedule(
     event_us: I64, known_us: I64, behind_us: I64, every_s: float | None, max_periods: int
 ) -> Schedule:
     """Return the periods of a non-empty log, counted from its first event. Raises ScheduleError.
@@ -87,35 +87,35 @@ def schedule(
     if unordered > _MOST_UNORDERED * len(events):
         raise ScheduleError(
             f"the log is not in time order: {unordered:,} of {len(events):,} examples are over "
-            f"{formatting.span(_SLACK * length_s)} older than an earlier one, so the replay is not "
+            f"{formatting.format_elapsed(_SLACK * length_s)} older than an earlier one, so the replay is not "
             "realistic; set source.order_by to the column of the event time"
         )
     if not len(usable):
-        raise ScheduleError(_too_short(events, arrivals, length_s))
+        raise ScheduleError(_too_short_message(events, arrivals, length_s))
     ends = np.append(firsts[1:], len(events))
     periods = tuple(
         RetrainingPeriod(
             int(begins_us[at]), by_arrival[: known[at]], by_event[firsts[at] : ends[at]], at
         )
-        for at in _sampled(usable, max_periods)
+        for at in _stratified_sample(usable, max_periods)
     )
     return Schedule(length_s, periods, len(numbers), len(usable), unordered)
 
 
-def _sampled(values: I64, most: int) -> list[int]:
+def _stratified_sample(values: I64, most: int) -> list[int]:
     """Draw one value from each of `most` equal parts. A fixed stride could always hit the same weekday."""
     parts = min(most, len(values))
     cuts, random = np.arange(parts + 1) * len(values) // parts, np.random.default_rng(0)
     return [int(values[random.integers(begin, end)]) for begin, end in pairwise(cuts)]
 
 
-def _too_short(events: I64, arrivals: I64, every_s: float) -> str:
+def _too_short_message(events: I64, arrivals: I64, every_s: float) -> str:
     """Explain why no period can be scored."""
-    span = formatting.span((events[-1] - events[0]) / _US)
+    span = formatting.format_elapsed((events[-1] - events[0]) / _US)
     known = int(np.searchsorted(arrivals, events[-1]))
     if known < LEAST_LABELS:
         return (
-            f"only {formatting.count(known, 'label')} arrived before the last event of the log, which "
+            f"only {formatting.format_count(known, 'label')} arrived before the last event of the log, which "
             f"spans {span}, and retraining needs {LEAST_LABELS}; use a longer log, and check event_time "
             "and the label delay"
         )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.loss import sigmoid
-from trilith.tools.backtest.methods import BaseRate, chunks
+from trilith.tools.backtest.methods import BaseRate, iter_chunks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,7 +60,7 @@ class BoostedTrees:
         of_numbers, statistics = plan.train.metrics.of_numbers, plan.examples.features.statistics
         keys = () if statistics is None else statistics.counted
         self._counted = {key.of[0] for key in keys if len(key.of) == 1}
-        self._lightgbm, self._log, self._of_numbers = lightgbm, log, of_numbers
+        self._lightgbm, self._log, self._is_regression = lightgbm, log, of_numbers
         self._callbacks = [lambda _: between_trees()]
         self._base_rate = BaseRate(log, of_numbers=of_numbers)
         # The sorted IDs of each feature that the trees can distinguish.
@@ -74,10 +74,10 @@ class BoostedTrees:
         self._booster, cut = None, int(len(rows) * (1 - _HELD_OUT))
         if not cut:
             return
-        self._ids = {name: self._chosen_ids(name, rows) for name in log.examples.columns}
-        inputs = np.concatenate([self._inputs(chunk) for chunk in chunks(rows)])
+        self._ids = {name: self._most_frequent_ids(name, rows) for name in log.examples.columns}
+        inputs = np.concatenate([self._features(chunk) for chunk in iter_chunks(rows)])
         settings = _SETTINGS | {
-            "objective": "regression" if self._of_numbers else "binary",
+            "objective": "regression" if self._is_regression else "binary",
             "min_data_in_leaf": min(_LEAF_EXAMPLES, max(1, len(rows) // 20)),
             "feature_fraction": min(1.0, max(0.5, _TREE_COLUMNS / inputs.shape[1])),
         }
@@ -103,14 +103,14 @@ class BoostedTrees:
     def predict(self, rows: I64) -> F32:
         scores = np.full(len(rows), self._initial_score(), np.float32)
         if self._booster is not None:
-            scores += self._booster.predict(self._inputs(rows), raw_score=True, num_threads=1)
-        return scores if self._of_numbers else sigmoid(scores)
+            scores += self._booster.predict(self._features(rows), raw_score=True, num_threads=1)
+        return scores if self._is_regression else sigmoid(scores)
 
     def _initial_score(self) -> float:
         mean = self._base_rate.mean
-        return mean if self._of_numbers else math.log(mean / (1 - mean))
+        return mean if self._is_regression else math.log(mean / (1 - mean))
 
-    def _inputs(self, rows: I64) -> F32:
+    def _features(self, rows: I64) -> F32:
         """Return the categories, the counts of IDs in lists, and the numbers, as float32[n, columns]."""
         categories, counts = [], []
         for name, ids in self._ids.items():
@@ -125,7 +125,7 @@ class BoostedTrees:
         numbers = self._log.examples.dense[rows]
         return np.column_stack([*categories, *counts, numbers]).astype(np.float32)
 
-    def _chosen_ids(self, name: str, rows: I64) -> U64:
+    def _most_frequent_ids(self, name: str, rows: I64) -> U64:
         """Return a feature's most frequent IDs, sorted."""
         column = self._log.examples.columns[name].take(rows)
         ids, counts = np.unique(column.fids, return_counts=True)

@@ -8,7 +8,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.worker.metrics.number_sums import NumberSums
-from trilith.worker.metrics.sums import SUM_UNIT, WEIGHT_ONE, ScoreSums, logits_of, weight_units
+from trilith.worker.metrics.sums import (
+    SUM_UNIT,
+    WEIGHT_ONE,
+    ScoreSums,
+    clipped_logits,
+    weight_units,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -22,7 +28,7 @@ _EVEN = np.arange(0, BLOCKS, 2)
 
 
 @dataclass(frozen=True, slots=True)
-class Blocks:
+class LossBlocks:
     """A model's weighted sums for n consecutive blocks of records, as float64[n] arrays.
 
     records: Records per block. The last block may be shorter.
@@ -42,8 +48,8 @@ class Blocks:
     def __len__(self) -> int:
         return len(self.weights)
 
-    def part(self, begin: int, end: int) -> Blocks:
-        return Blocks(
+    def slice(self, begin: int, end: int) -> LossBlocks:
+        return LossBlocks(
             records=self.records,
             weights=self.weights[begin:end],
             positives=self.positives[begin:end],
@@ -53,35 +59,35 @@ class Blocks:
             until_us=self.until_us[begin:end],
         )
 
-    def doubled(self) -> Blocks:
+    def merge_pairs(self) -> LossBlocks:
         """Return the sums with each pair of adjacent record blocks merged into one."""
 
-        def joined(values: Any) -> Any:
+        def sum_adjacent_pairs(values: Any) -> Any:
             return np.add.reduceat(values, np.arange(0, len(values), 2)) if len(values) else values
 
-        return Blocks(
+        return LossBlocks(
             records=2 * self.records,
-            weights=joined(self.weights),
-            positives=joined(self.positives),
-            losses=joined(self.losses),
-            predictions=joined(self.predictions),
-            histograms=None if self.histograms is None else joined(self.histograms),
+            weights=sum_adjacent_pairs(self.weights),
+            positives=sum_adjacent_pairs(self.positives),
+            losses=sum_adjacent_pairs(self.losses),
+            predictions=sum_adjacent_pairs(self.predictions),
+            histograms=None if self.histograms is None else sum_adjacent_pairs(self.histograms),
             until_us=self.until_us[np.minimum(np.arange(1, len(self) + 1, 2), len(self) - 1)],
         )
 
 
-def aligned(models: Sequence[Blocks]) -> list[Blocks]:
+def align_blocks(models: Sequence[LossBlocks]) -> list[LossBlocks]:
     """Give all models' sums the same block size, and trim them to the records that every model saw."""
     longest = max(blocks.records for blocks in models)
     found = []
     for blocks in models:
         while blocks.records < longest:
-            blocks = blocks.doubled()
+            blocks = blocks.merge_pairs()
         found.append(blocks)
     n = min(map(len, found))
     if n and len({float(blocks.weights[n - 1]) for blocks in found}) > 1:
         n -= 1
-    return [blocks.part(0, n) for blocks in found]
+    return [blocks.slice(0, n) for blocks in found]
 
 
 class BlockSums:
@@ -91,7 +97,7 @@ class BlockSums:
     at the same record counts for every model.
     """
 
-    def __init__(self, *, of_numbers: bool, on_full: Callable[[Blocks], None]) -> None:
+    def __init__(self, *, of_numbers: bool, on_full: Callable[[LossBlocks], None]) -> None:
         self._of_numbers = of_numbers
         self._on_full = on_full
         self._records = 1
@@ -109,18 +115,20 @@ class BlockSums:
             end = BLOCKS * self._records
             cut = int(np.searchsorted(places, end))
             own = None if weights is None else weights[:cut]
-            self._add(places[:cut], predictions[:cut], labels[:cut], event_ts_us[:cut], own)
+            self._add_examples(
+                places[:cut], predictions[:cut], labels[:cut], event_ts_us[:cut], own
+            )
             places, predictions, labels = places[cut:], predictions[cut:], labels[cut:]
             event_ts_us = event_ts_us[cut:]
             weights = None if weights is None else weights[cut:]
             if len(places):
                 self._on_full(self.blocks())
-                self._double()
+                self._double_block_size()
 
-    def blocks(self) -> Blocks:
+    def blocks(self) -> LossBlocks:
         """Return the loss and prediction sums for each block of records, without trailing empty blocks."""
         n = int(np.flatnonzero(self._sums.examples)[-1]) + 1 if self._sums.examples.any() else 0
-        settled = [self._sums.settled(row) for row in range(n)]
+        settled = [self._sums.to_totals(row) for row in range(n)]
         if self._of_numbers:
             sums = [(s.weight, s.labels, s.squared_errors, s.predictions) for s in settled]
             units = (1.0, 1.0, 1.0, 1.0)
@@ -128,7 +136,7 @@ class BlockSums:
             sums = [(s.weight, s.positive_weight, s.losses, s.predictions) for s in settled]
             units = (WEIGHT_ONE, WEIGHT_ONE, SUM_UNIT, SUM_UNIT)
         weights, positives, losses, predictions = (np.array(sums).reshape(-1, 4) / units).T
-        return Blocks(
+        return LossBlocks(
             records=self._records,
             weights=weights,
             positives=positives,
@@ -138,7 +146,7 @@ class BlockSums:
             until_us=np.maximum.accumulate(self._until_us[:n]),
         )
 
-    def _add(
+    def _add_examples(
         self, places: I64, predictions: F32, labels: F32, event_ts_us: I64, weights: F32 | None
     ) -> None:
         if not len(places):
@@ -149,7 +157,7 @@ class BlockSums:
             scores, truth = predictions.astype(np.float64), labels.astype(np.float64)
             good = np.isfinite(scores) & np.isfinite(truth)
         else:
-            scores, truth = logits_of(predictions), labels == 1.0
+            scores, truth = clipped_logits(predictions), labels == 1.0
             good = ~np.isnan(scores) & (truth | (labels == 0.0))
         units = None if weights is None else weight_units(weights)
         if units is not None:
@@ -162,7 +170,7 @@ class BlockSums:
         self._sums.add(scores, truth, rows, units)
         np.maximum.at(self._until_us, rows, event_ts_us)
 
-    def _double(self) -> None:
+    def _double_block_size(self) -> None:
         self._sums.add_rows(self._sums, _EVEN + 1, _EVEN)
         self._sums.move_rows(_EVEN)
         self._until_us = np.append(

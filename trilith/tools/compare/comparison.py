@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from trilith.model.pipeline import Pipeline
 from trilith.tools.compare.early_stopping import TrialPruner
-from trilith.tools.compare.learners import learn_here
+from trilith.tools.compare.learners import run_trials_locally
 from trilith.tools.compare.shared_batches import SharedTrialStream
 from trilith.tools.compare.trials import Trial, TrialOutcome
 from trilith.worker.grain import trains_per_example
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.job.plan import Plan
-    from trilith.tools.compare.blocks import Blocks
+    from trilith.tools.compare.blocks import LossBlocks
     from trilith.tools.compare.learner_processes import LearnerProcesses
     from trilith.tools.compare.trials import TrialProgress
 
@@ -48,10 +48,10 @@ class TrialResult(TrialOutcome):
 
     name: str
     plan: Plan
-    stopped_with: Mapping[int, Blocks] | None
+    stopped_with: Mapping[int, LossBlocks] | None
 
 
-def training_only(plan: Plan) -> Plan:
+def training_only_plan(plan: Plan) -> Plan:
     """Return a copy of a job configuration with no checkpoint store, services or freshness metrics."""
     train = replace(
         plan.train,
@@ -66,7 +66,7 @@ def training_only(plan: Plan) -> Plan:
     )
 
 
-def compare(
+def compare_trials(
     settings: Sequence[TrialConfig],
     clock: Clock,
     stop: threading.Event,
@@ -85,20 +85,20 @@ def compare(
     trials: list[Trial] = []
     streams: dict[int, SharedTrialStream] = {}
     for stream, same in enumerate(
-        _same_examples([training_only(setting.plan) for setting in settings])
+        _group_by_stream([training_only_plan(setting.plan) for setting in settings])
     ):
-        with_lookups = any(_looks_up(plan) for _, plan in same)
+        with_lookups = any(_uses_batch_lookups(plan) for _, plan in same)
         streams[stream] = SharedTrialStream(same[0][1], with_lookups)
         trials += [Trial(n, settings[n].name, plan, stream) for n, plan in same]
     trials.sort(key=lambda trial: trial.number)
 
-    def tell(looks: Mapping[int, TrialProgress]) -> None:
+    def report_progress(looks: Mapping[int, TrialProgress]) -> None:
         if on_progress is not None:
             on_progress([looks[number] for number in sorted(looks)])
 
     race = TrialPruner(len(trials), keep_all=keep_all)
-    learn = learn_here if processes is None else processes.learn
-    learned = learn(trials, streams, stop, race, clock, hashed=hashed, on_progress=tell)
+    learn = run_trials_locally if processes is None else processes.run_trials
+    learned = learn(trials, streams, stop, race, clock, hashed=hashed, on_progress=report_progress)
     return [
         TrialResult(
             name=trial.name,
@@ -110,13 +110,13 @@ def compare(
     ]
 
 
-def _same_examples(plans: Sequence[Plan]) -> list[list[tuple[int, Plan]]]:
+def _group_by_stream(plans: Sequence[Plan]) -> list[list[tuple[int, Plan]]]:
     """Group the job configurations that read identical training batches, as (index, configuration) pairs."""
     found: list[list[tuple[int, Plan]]] = []
     for number, plan in enumerate(plans):
         for group in found:
             first = group[0][1]
-            if first.examples == plan.examples and _stream_of(first) == _stream_of(plan):
+            if first.examples == plan.examples and _stream_key(first) == _stream_key(plan):
                 group.append((number, plan))
                 break
         else:
@@ -124,7 +124,7 @@ def _same_examples(plans: Sequence[Plan]) -> list[list[tuple[int, Plan]]]:
     return found
 
 
-def _stream_of(plan: Plan) -> tuple[object, ...]:
+def _stream_key(plan: Plan) -> tuple[object, ...]:
     train = plan.train
     return (
         train.batch_size,
@@ -138,7 +138,9 @@ def _stream_of(plan: Plan) -> tuple[object, ...]:
     )
 
 
-def _looks_up(plan: Plan) -> bool:
+def _uses_batch_lookups(plan: Plan) -> bool:
     """Return whether a job looks up embeddings once per batch, not per example. This only affects speed."""
     per_example = trains_per_example(plan.train.grain, len(plan.shards), is_local=True)
-    return not per_example or len(plan.shards) > 1 or Pipeline.of(plan.make_model()).is_layered
+    return (
+        not per_example or len(plan.shards) > 1 or Pipeline.from_model(plan.make_model()).is_layered
+    )

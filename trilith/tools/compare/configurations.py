@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from trilith.job import load_job
-from trilith.job.data_notes.notes import data_notes
+from trilith.job.data_notes.notes import collect_data_warnings
 from trilith.job.errors import JobFileError, JobFileProblem
-from trilith.job.plan import Plan, with_options
-from trilith.job.planner import configure, resolve
-from trilith.job.schema.compatibility import require, setting_warnings
+from trilith.job.plan import Plan, with_cli_overrides
+from trilith.job.planner import configure, resolve_plan
+from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.document import parse_document, url_or_path
 from trilith.tools.compare.comparison import TrialConfig
 
@@ -66,33 +66,33 @@ class Variation:
     values: tuple[Any, ...]
 
 
-def variation(text: str) -> Variation:
+def parse_variation(text: str) -> Variation:
     """Parse KEY=VALUE,VALUE… with values in job-file syntax. Raises JobFileError."""
     key, equals, values = text.partition("=")
-    path = key_path(key)
+    path = parse_key_path(key)
     if not equals or not values.strip():
-        raise _rejection(key, "has no values; list them as in model.dim=4,8")
+        raise _vary_error(key, "has no values; list them as in model.dim=4,8")
     listed = parse_document(f"values: [{values}]", f"--vary {key}", Path.cwd(), os.environ)
     found = tuple(dict.fromkeys(map(json.dumps, listed.root["values"])))
     return Variation(key, path, tuple(json.loads(value) for value in found))
 
 
-def key_path(key: str) -> KeyPath:
+def parse_key_path(key: str) -> KeyPath:
     """Parse a key such as tables.default.optimizer or features[user].ttl into a path.
 
     Raises JobFileError if the key is malformed, changes the stream, or does not affect the model.
     """
     path = tuple(word or item for word, item in _PART.findall(key))
     if not path or _PART.sub("", key).strip("."):
-        raise _rejection(key, "is not a valid key; write it as in model.dim or features[user].ttl")
+        raise _vary_error(key, "is not a valid key; write it as in model.dim or features[user].ttl")
     if path[0] in _OF_THE_STREAM or path[:2] in _OF_THE_STREAM:
-        raise _rejection(
+        raise _vary_error(
             key,
             "changes the stream, which all compared models share; omit it, or compare separate runs of "
             "`trilith train`",
         )
     if path[0] not in _VARIED or path[:2] == ("train", "metrics"):
-        raise _rejection(
+        raise _vary_error(
             key, f"does not affect the model; vary a key under {', '.join(_VARIED[:-1])} or train"
         )
     return path
@@ -104,22 +104,23 @@ def job_variants(files: Sequence[Path], variations: Sequence[Variation]) -> list
     for file in files:
         for values in itertools.product(*(variation.values for variation in variations)):
             changes = {v.path: value for v, value in zip(variations, values, strict=True)}
-            words = [name_of(changes)] if changes else []
+            words = [variant_name(changes)] if changes else []
             if len(files) > 1 or not words:
                 words.insert(0, file.stem)
             found.append(JobVariant(file, " ".join(words), changes))
     return found
 
 
-def name_of(changes: Mapping[KeyPath, Any]) -> str:
+def variant_name(changes: Mapping[KeyPath, Any]) -> str:
     """Return a short name for a set of overrides: dim=8 learning_rate=0.1."""
     names = _short_names([*changes])
     return " ".join(
-        f"{name}={_text(value)}" for name, value in zip(names, changes.values(), strict=True)
+        f"{name}={_format_value(value)}"
+        for name, value in zip(names, changes.values(), strict=True)
     )
 
 
-def settings_of(
+def trial_configs(
     contenders: Sequence[JobVariant], *, max_examples: int | None, keep_going: bool
 ) -> list[TrialConfig]:
     """Resolve each job variant's settings. Raises SourceError, or JobFileError if their data differs."""
@@ -127,30 +128,32 @@ def settings_of(
     first: LoadedJob | None = None
     warned: set[str] = set()
     for trial in contenders:
-        job, reported = comparable(_loaded(trial), "compare or tune")
+        job, reported = make_comparable(_load_variant(trial), "compare or tune")
         first = first or job
         for line in sorted({*reported} - warned):
             logger.warning("%s: %s", trial.file, line)
         warned.update(reported)
         _check_same_stream(first, job)
-        plan = _over_known_source(job, [setting.plan for setting in found])
-        plan = with_options(plan, max_examples=max_examples, keep_going=keep_going)
+        plan = _plan_reusing_source(job, [setting.plan for setting in found])
+        plan = with_cli_overrides(plan, max_examples=max_examples, keep_going=keep_going)
         found.append(TrialConfig(trial.name, plan))
     return found
 
 
-def _over_known_source(job: LoadedJob, known: Sequence[Plan]) -> Plan:
+def _plan_reusing_source(job: LoadedJob, known: Sequence[Plan]) -> Plan:
     """Build a job's plan, reusing the open source of a `known` plan that has the same examples."""
     if known:
         config = configure(job)
         for other in known:
             if other.examples == config.examples:
-                notes = partial(data_notes, job, config.examples, workers=config.train.workers)
+                notes = partial(
+                    collect_data_warnings, job, config.examples, workers=config.train.workers
+                )
                 return Plan(**vars(config), source=other.source, data_notes=notes)
-    return resolve(job)
+    return resolve_plan(job)
 
 
-def _loaded(trial: JobVariant) -> LoadedJob:
+def _load_variant(trial: JobVariant) -> LoadedJob:
     try:
         return load_job(trial.file, changes=trial.changes)
     except JobFileError as error:
@@ -170,13 +173,13 @@ def _loaded(trial: JobVariant) -> LoadedJob:
         ) from error
 
 
-def comparable(job: LoadedJob, use: str) -> tuple[LoadedJob, list[str]]:
+def make_comparable(job: LoadedJob, use: str) -> tuple[LoadedJob, list[str]]:
     """Return a job without its live stream and warm start, and the warnings for this use. Raises JobFileError."""
-    settings, document = job.settings, job.document.changed(("stages",), None)
+    settings, document = job.settings, job.document.with_value(("stages",), None)
     if settings.stages is not None:
         settings = settings.model_copy(update={"source": settings.stages.history, "stages": None})
-        document = document.changed(("source",), job.document.at(("stages", "history")))
-    require(document, use)
+        document = document.with_value(("source",), job.document.value_at(("stages", "history")))
+    require_compatible(document, use)
     settings = settings.model_copy(update={"init_from": None})
     return replace(job, settings=settings, document=document), setting_warnings(job.document, use)
 
@@ -189,7 +192,7 @@ def _check_same_stream(first: LoadedJob, other: LoadedJob) -> None:
                 f"differs from {first.document.file}; compared models must train on the same examples, "
                 "so use one value in all files"
             )
-            raise JobFileError([other.document.problem(path, message)])
+            raise JobFileError([other.document.make_problem(path, message)])
 
 
 def _stream_part(job: LoadedJob, path: KeyPath) -> object:
@@ -213,13 +216,15 @@ def _short_names(paths: Sequence[KeyPath]) -> list[str]:
     return found
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     """Format a value briefly, such as adagrad(learning_rate=0.05) for a mapping with a `kind`."""
     if isinstance(value, dict):
-        inner = ", ".join(f"{key}={_text(item)}" for key, item in value.items() if key != "kind")
+        inner = ", ".join(
+            f"{key}={_format_value(item)}" for key, item in value.items() if key != "kind"
+        )
         return f"{value.get('kind', '')}({inner})" if inner else str(value.get("kind", "{}"))
     return value if isinstance(value, str) else json.dumps(value).replace(" ", "")
 
 
-def _rejection(key: str, message: str) -> JobFileError:
+def _vary_error(key: str, message: str) -> JobFileError:
     return JobFileError([JobFileProblem("--vary", line=None, key=key, message=message)])

@@ -21,7 +21,7 @@ from trilith.tools.compare.paired import loss_difference, mean_loss
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.tools.compare.blocks import Blocks
+    from trilith.tools.compare.blocks import LossBlocks
 
 # The probability of a wrong decision at one check, shared by all trials.
 _RISK = 0.001
@@ -37,18 +37,18 @@ class EarlyStopping:
     def __init__(self) -> None:
         self._gaps: dict[int, float] = {}
 
-    def look(self, models: Mapping[int, Blocks]) -> list[int]:
+    def trials_to_stop(self, models: Mapping[int, LossBlocks]) -> list[int]:
         """Return the numbers of the trials to stop early, given each running trial's summed losses."""
         records = BLOCKS * next(iter(models.values())).records
         if records < _FIRST_LOOK_RECORDS or len(models) < 2:
             return []
-        latest = {number: blocks.part(BLOCKS // 2, BLOCKS) for number, blocks in models.items()}
+        latest = {number: blocks.slice(BLOCKS // 2, BLOCKS) for number, blocks in models.items()}
         best = min(latest, key=lambda number: (mean_loss(latest[number]), number))
         before, self._gaps = self._gaps, {}
         level = 1.0 - 2 * _RISK / (len(models) - 1)
         for number, blocks in latest.items():
             apart = loss_difference(blocks, latest[best], level=level)
-            if apart is not None and apart.is_clear and apart.value > 0:
+            if apart is not None and apart.is_significant and apart.value > 0:
                 self._gaps[number] = apart.value
         return [
             number
@@ -60,11 +60,11 @@ class EarlyStopping:
 class TrialMonitor(Protocol):
     """A thread-safe receiver of progress reports from the job configurations (trials) being compared."""
 
-    def record(self, number: int, blocks: Blocks) -> None:
+    def record(self, number: int, blocks: LossBlocks) -> None:
         """Report that a trial has reached an early-stopping check, with its loss sums so far."""
         ...
 
-    def end(self, number: int, *, at_end: bool) -> None:
+    def end_trial(self, number: int, *, at_end: bool) -> None:
         """Report that a trial has ended. `at_end` is True if it trained on the whole stream."""
         ...
 
@@ -78,35 +78,37 @@ class TrialPruner:
 
     def __init__(self, settings: int, *, keep_all: bool) -> None:
         self.on_stop: Callable[[int], object] = lambda _: None
-        self.stopped: dict[int, Mapping[int, Blocks]] = {}
+        self.stopped: dict[int, Mapping[int, LossBlocks]] = {}
         self._rule = None if keep_all else EarlyStopping()
         self._running = set(range(settings))
-        self._looks: dict[int, dict[int, Blocks]] = {}
-        self._judging = threading.Lock()
+        self._snapshots: dict[int, dict[int, LossBlocks]] = {}
+        self._lock = threading.Lock()
 
-    def record(self, number: int, blocks: Blocks) -> None:
+    def record(self, number: int, blocks: LossBlocks) -> None:
         """Record a trial's loss sums. Once all trials reach the same check, stop the losing ones."""
         if self._rule is None:
             return
-        with self._judging:
+        with self._lock:
             if number in self._running:
-                self._looks.setdefault(blocks.records, {})[number] = blocks
-                self._judge(self._rule)
+                self._snapshots.setdefault(blocks.records, {})[number] = blocks
+                self._prune(self._rule)
 
-    def end(self, number: int, *, at_end: bool) -> None:
+    def end_trial(self, number: int, *, at_end: bool) -> None:
         if at_end or self._rule is None:
             return
-        with self._judging:
+        with self._lock:
             self._running.discard(number)
-            self._judge(self._rule)
+            self._prune(self._rule)
 
-    def _judge(self, rule: EarlyStopping) -> None:
-        for records in sorted(self._looks):
-            known = {n: blocks for n, blocks in self._looks[records].items() if n in self._running}
+    def _prune(self, rule: EarlyStopping) -> None:
+        for records in sorted(self._snapshots):
+            known = {
+                n: blocks for n, blocks in self._snapshots[records].items() if n in self._running
+            }
             if len(known) < len(self._running):
                 return
-            del self._looks[records]
-            for number in rule.look(known) if known else ():
+            del self._snapshots[records]
+            for number in rule.trials_to_stop(known) if known else ():
                 self.stopped[number] = known
                 self._running.discard(number)
                 self.on_stop(number)

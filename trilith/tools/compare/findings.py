@@ -7,20 +7,20 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from trilith.base import formatting
-from trilith.tools.compare.blocks import aligned
+from trilith.tools.compare.blocks import align_blocks
 from trilith.tools.compare.paired import (
     Differences,
-    auc_of,
-    calibration_of,
-    differences,
     loss_difference,
     mean_loss,
+    metric_differences,
+    overall_auc,
+    overall_calibration,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.tools.compare.blocks import Blocks
+    from trilith.tools.compare.blocks import LossBlocks
     from trilith.tools.compare.comparison import TrialResult
     from trilith.tools.compare.paired import Difference
 
@@ -42,7 +42,7 @@ class Period:
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class TrialFinding:
     """One trial's metrics.
 
     against_best: Differences from the best trial, over the records that both trained on.
@@ -75,19 +75,19 @@ class Findings:
     time per example to read the data. `level` is the joint confidence level of one metric's intervals.
     """
 
-    contenders: tuple[Finding, ...]
+    contenders: tuple[TrialFinding, ...]
     verdict: str
     of_numbers: bool
     reading_s: float
     level: float = LEVEL
 
     @property
-    def best(self) -> Finding:
+    def best(self) -> TrialFinding:
         """The best trial, with which all others are compared."""
         return self.contenders[0]
 
 
-def findings(contenders: Sequence[TrialResult]) -> Findings | None:
+def rank_trials(contenders: Sequence[TrialResult]) -> Findings | None:
     """Rank the trials and compare each with the best. Return None if no trial trained on anything."""
     whole = [
         number
@@ -96,7 +96,7 @@ def findings(contenders: Sequence[TrialResult]) -> Findings | None:
     ] or [number for number, trial in enumerate(contenders) if len(trial.blocks)]
     if not whole:
         return None
-    common = dict(zip(whole, aligned([contenders[n].blocks for n in whole]), strict=True))
+    common = dict(zip(whole, align_blocks([contenders[n].blocks for n in whole]), strict=True))
     best = min(whole, key=lambda number: (mean_loss(common[number]), number))
     level = 1.0 - (1.0 - LEVEL) / max(1, len(contenders) - 1)
     found = []
@@ -108,34 +108,38 @@ def findings(contenders: Sequence[TrialResult]) -> Findings | None:
         elif trial.stopped_with is not None:
             pair = trial.stopped_with[number], trial.stopped_with[best]
         else:
-            mine, its = aligned([trial.blocks, common[best]])
+            mine, its = align_blocks([trial.blocks, common[best]])
             pair = mine, its
-        found.append(_finding(number, trial, pair, level))
+        found.append(_build_finding(number, trial, pair, level))
     found.sort(key=lambda trial: (trial.stopped, trial.number != best, trial.loss))
     of_numbers = contenders[best].blocks.histograms is None
     reading_s = contenders[best].reading_s / max(1, contenders[best].progress.examples)
-    verdict = _verdict(found, of_numbers=of_numbers)
+    verdict = _decide_verdict(found, of_numbers=of_numbers)
     return Findings(tuple(found), verdict, of_numbers, reading_s)
 
 
-def _finding(number: int, trial: TrialResult, pair: tuple[Blocks, Blocks], level: float) -> Finding:
+def _build_finding(
+    number: int, trial: TrialResult, pair: tuple[LossBlocks, LossBlocks], level: float
+) -> TrialFinding:
     mine, best = pair
     stopped = trial.stopped_with is not None
     half = len(mine) // 2
     totals = trial.metrics.totals()
     learned = max(1, trial.progress.examples - trial.progress.examples_before)
     loss = mean_loss(mine)
-    return Finding(
+    return TrialFinding(
         name=trial.name,
         number=number,
         examples=int(mine.weights.sum()) if stopped else totals.examples,
         loss=loss,
         # The totals of a complete run are more precise than its blocks.
-        auc=auc_of(mine) if stopped else totals.auc,
-        calibration=calibration_of(mine) if stopped else totals.calibration,
-        against_best=differences(mine, best, level=level),
-        latest=loss_difference(mine.part(half, len(mine)), best.part(half, len(best)), level=level),
-        periods=() if stopped else _periods(mine, best, level),
+        auc=overall_auc(mine) if stopped else totals.auc,
+        calibration=overall_calibration(mine) if stopped else totals.calibration,
+        against_best=metric_differences(mine, best, level=level),
+        latest=loss_difference(
+            mine.slice(half, len(mine)), best.slice(half, len(best)), level=level
+        ),
+        periods=() if stopped else _period_losses(mine, best, level),
         processor_s=trial.learning_s / learned,
         allocated_bytes=trial.progress.allocated_bytes,
         rows=trial.progress.rows,
@@ -144,21 +148,21 @@ def _finding(number: int, trial: TrialResult, pair: tuple[Blocks, Blocks], level
     )
 
 
-def _periods(mine: Blocks, best: Blocks, level: float) -> tuple[Period, ...]:
+def _period_losses(mine: LossBlocks, best: LossBlocks, level: float) -> tuple[Period, ...]:
     """Return the loss in each of up to four roughly equal parts of the stream."""
     n = min(_PERIODS, len(mine))
     cuts = [len(mine) * number // n for number in range(n + 1)] if n else []
     return tuple(
         Period(
             int(mine.until_us[end - 1]),
-            mean_loss(mine.part(begin, end)),
-            loss_difference(mine.part(begin, end), best.part(begin, end), level=level),
+            mean_loss(mine.slice(begin, end)),
+            loss_difference(mine.slice(begin, end), best.slice(begin, end), level=level),
         )
         for begin, end in pairwise(cuts)
     )
 
 
-def _verdict(found: Sequence[Finding], *, of_numbers: bool) -> str:
+def _decide_verdict(found: Sequence[TrialFinding], *, of_numbers: bool) -> str:
     """Recommend a trial. `found` has the best trial first."""
     best, *others = found
     loss = "squared error" if of_numbers else "log loss"
@@ -174,21 +178,21 @@ def _verdict(found: Sequence[Finding], *, of_numbers: bool) -> str:
         for trial in others
         if not trial.stopped
         and trial.against_best.loss is not None
-        and not trial.against_best.loss.is_clear
+        and not trial.against_best.loss.is_significant
     ]
     if not close:
         text = f"{best.name} is the best: all others have a significantly higher {loss}."
     else:
-        text = f"{best.name} has the lowest {loss}. Not significantly worse: {_listed(close)}"
+        text = f"{best.name} has the lowest {loss}. Not significantly worse: {_join_names(close)}"
         cheapest = min(
             [best, *close], key=lambda trial: trial.processor_s * max(trial.allocated_bytes, 1)
         )
         text += "." if len(close) == len(others) else "; all others are worse."
-        text += _saving(cheapest, best)
+        text += _describe_savings(cheapest, best)
     ahead = [
         trial
         for trial in others
-        if trial.latest is not None and trial.latest.is_clear and trial.latest.value < 0
+        if trial.latest is not None and trial.latest.is_significant and trial.latest.value < 0
     ]
     if ahead:
         first = min(
@@ -201,14 +205,14 @@ def _verdict(found: Sequence[Finding], *, of_numbers: bool) -> str:
     return text
 
 
-def _listed(found: Sequence[Finding]) -> str:
+def _join_names(found: Sequence[TrialFinding]) -> str:
     if len(found) > 3:
         return f"{len(found)} others"
     *first, last = [trial.name for trial in found]
     return f"{', '.join(first)} and {last}" if first else last
 
 
-def _saving(cheapest: Finding, best: Finding) -> str:
+def _describe_savings(cheapest: TrialFinding, best: TrialFinding) -> str:
     """Describe what the cheapest of the tied trials saves, or return "" if it saves little."""
     saved: list[str] = []
     if best.examples < _LEAST_EXAMPLES:
@@ -219,6 +223,9 @@ def _saving(cheapest: Finding, best: Finding) -> str:
             "example"
         )
     if cheapest.allocated_bytes < _CHEAPER * best.allocated_bytes:
-        sizes = formatting.size(cheapest.allocated_bytes), formatting.size(best.allocated_bytes)
+        sizes = (
+            formatting.format_bytes(cheapest.allocated_bytes),
+            formatting.format_bytes(best.allocated_bytes),
+        )
         saved.append(f"{sizes[0]} instead of {sizes[1]}")
     return f" Of these {cheapest.name} is the cheapest: {' and '.join(saved)}." if saved else ""

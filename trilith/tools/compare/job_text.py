@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 _FLUSH_LIST = re.compile(r"^- ", re.MULTILINE)
 
 
-def text_with(text: str, changes: Mapping[KeyPath, Any], heading: str) -> str:
+def apply_changes_to_text(text: str, changes: Mapping[KeyPath, Any], heading: str) -> str:
     """Return a job file's text with the changes applied and `heading` as a first-line comment.
 
-    The paths must have been validated by Document.changed.
+    The paths must have been validated by Document.with_value.
     """
     yaml: Any = YAML()
     yaml.preserve_quotes = True
@@ -31,21 +31,21 @@ def text_with(text: str, changes: Mapping[KeyPath, Any], heading: str) -> str:
     for path, value in changes.items():
         here = root
         for key in path[:-1]:
-            here = _below(here, key)
-        here[_place(here, path[-1])] = value
+            here = _get_or_create_child(here, key)
+        here[_resolve_key(here, path[-1])] = value
     written = io.StringIO()
     yaml.dump(root, written)
     return f"# {heading}\n{written.getvalue()}"
 
 
-def _below(here: Any, key: str | int) -> Any:
-    place = _place(here, key)
+def _get_or_create_child(here: Any, key: str | int) -> Any:
+    place = _resolve_key(here, key)
     if isinstance(here, dict) and here.get(place) is None:
         here[place] = {}
     return here[place]
 
 
-def _place(here: Any, key: str | int) -> str | int:
+def _resolve_key(here: Any, key: str | int) -> str | int:
     """Return a mapping's key unchanged, or the index of the list item with this name or number."""
     if not isinstance(here, list):
         return key

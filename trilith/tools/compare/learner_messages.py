@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from trilith.job.plan import Plan
     from trilith.ps.stream import Positions
-    from trilith.tools.compare.blocks import Blocks
+    from trilith.tools.compare.blocks import LossBlocks
     from trilith.tools.compare.packed_batches import PackedBatch
     from trilith.tools.compare.trials import Trial, TrialOutcome, TrialProgress
 
@@ -72,7 +72,7 @@ class CheckReached(NamedTuple):
     """A message that a trial has reached an early-stopping check, with its loss sums."""
 
     number: int
-    blocks: Blocks
+    blocks: LossBlocks
 
 
 class TrialEnded(NamedTuple):
@@ -106,7 +106,7 @@ class TrialsFailed(NamedTuple):
     error: Exception
 
 
-def portable(error: Exception) -> Exception:
+def to_picklable_error(error: Exception) -> Exception:
     """Return a picklable form of the error, with its traceback as a note."""
     error.add_note("".join(traceback.format_exception(error)))
     try:

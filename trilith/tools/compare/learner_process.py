@@ -23,7 +23,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.forking import serve_forks
 from trilith.base.jit.compilation import on_compile
 from trilith.base.machine import thread_names
-from trilith.base.process_channel import Parcel, ProcessChannel
+from trilith.base.process_channel import ProcessChannel, SharedPayload
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.cluster.errors import RunError
 from trilith.job.warmup import warm_up
@@ -39,19 +39,19 @@ from trilith.tools.compare.learner_messages import (
     StreamEnd,
     TrialEnded,
     TrialsFailed,
-    portable,
+    to_picklable_error,
 )
-from trilith.tools.compare.learners import learn_together
-from trilith.tools.compare.packed_batches import unpack
+from trilith.tools.compare.learners import run_trials
+from trilith.tools.compare.packed_batches import unpack_batch
 from trilith.tools.compare.shared_batches import SharedBatches
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.tools.compare.blocks import Blocks
+    from trilith.tools.compare.blocks import LossBlocks
     from trilith.tools.compare.learner_messages import Learn
     from trilith.tools.compare.trials import TrialOutcome
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
     from trilith.worker.stream.reader import StreamRequest
 
 
@@ -65,21 +65,21 @@ def main() -> None:
     """Run the fork server, then wait for its children."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     channel = ProcessChannel(socket.socket(fileno=int(sys.argv[1])))
-    serve_forks(partial(_compiled, channel), _learn, channel)
+    serve_forks(partial(_compile_kernels, channel), _train_until_closed, channel)
     with suppress(ChildProcessError):
         while True:  # each child exits when its own channel closes
             os.wait()
 
 
-def _compiled(channel: ProcessChannel, message: Compile | Exception) -> Exception | None:
+def _compile_kernels(channel: ProcessChannel, message: Compile | Exception) -> Exception | None:
     if isinstance(message, Exception):
-        return portable(message)
+        return to_picklable_error(message)
     try:
         with on_compile(channel.send):
             for plan in message.plans:
                 warm_up(plan, duty="shard")
     except Exception as error:  # noqa: BLE001  raised by the command
-        return portable(error)
+        return to_picklable_error(error)
     names = thread_names()
     threads = set(names.values()) - _SAFE - {names.get(os.getpid(), "")}
     if threads or threading.active_count() > 1:
@@ -90,16 +90,16 @@ def _compiled(channel: ProcessChannel, message: Compile | Exception) -> Exceptio
     return None
 
 
-def _learn(channel: ProcessChannel) -> None:
+def _train_until_closed(channel: ProcessChannel) -> None:
     """Train on the batches that arrive, until the parent closes the channel."""
     with suppress(EOFError):
-        learning = _Learners(channel, channel.receive()[0])
+        learning = _TrialRunner(channel, channel.receive()[0])
         learning.start()
         while True:
-            learning.take(channel.receive()[0])
+            learning.handle_message(channel.receive()[0])
 
 
-class _Learners:
+class _TrialRunner:
     """Runs this process's trials and reports their progress to the `trilith compare` command."""
 
     def __init__(self, channel: ProcessChannel, task: Learn) -> None:
@@ -112,30 +112,30 @@ class _Learners:
         }
 
     def start(self) -> None:
-        threading.Thread(target=self._learn, name="learn", daemon=True).start()
+        threading.Thread(target=self._train_and_respond, name="learn", daemon=True).start()
 
-    def take(self, message: object) -> None:
+    def handle_message(self, message: object) -> None:
         match message:
             case Batches(stream, _) | StreamEnd(stream, _):
                 self._received[stream].put(message)
             case Halt(number):
                 (self._stop if number is None else self._stops[number]).set()
 
-    def record(self, number: int, blocks: Blocks) -> None:
+    def record(self, number: int, blocks: LossBlocks) -> None:
         self._channel.send(CheckReached(number, blocks))
 
-    def end(self, number: int, *, at_end: bool) -> None:
+    def end_trial(self, number: int, *, at_end: bool) -> None:
         self._channel.send(TrialEnded(number, at_end))
 
-    def _learn(self) -> None:
+    def _train_and_respond(self) -> None:
         try:
-            response = Parcel(Finished(self._learned()))
+            response = SharedPayload(Finished(self._train_trials()))
         except Exception as error:  # noqa: BLE001  raised by the command
-            response = Parcel(TrialsFailed(portable(error)))
+            response = SharedPayload(TrialsFailed(to_picklable_error(error)))
         with suppress(OSError):  # the command is gone
             self._channel.send(response)
 
-    def _learned(self) -> dict[int, TrialOutcome]:
+    def _train_trials(self) -> dict[int, TrialOutcome]:
         clock, trials = SystemClock(), self._task.trials
         streams = {}
         for number, received in self._received.items():
@@ -143,7 +143,7 @@ class _Learners:
             streams[number] = SharedBatches(
                 plans[0], clock, received.read, followers=len(plans), at_work=1
             )
-        learned = learn_together(
+        learned = run_trials(
             trials,
             streams,
             self._stops,
@@ -156,7 +156,7 @@ class _Learners:
         return {
             number: result
             if result.error is None
-            else replace(result, error=portable(result.error))
+            else replace(result, error=to_picklable_error(result.error))
             for number, result in learned.items()
         }
 
@@ -173,7 +173,7 @@ class _ReceivedStream:
             self._waiting.append(message)
             self._changed.notify()
 
-    def read(self, request: StreamRequest) -> Iterator[Prepared | None]:
+    def read(self, request: StreamRequest) -> Iterator[PreparedBatch | None]:
         self._channel.send(Opened(self._number, request.partitions, request.states))
         while not request.is_over():
             with self._changed:
@@ -186,7 +186,7 @@ class _ReceivedStream:
                 return
             self._channel.send(BatchesTaken(self._number))
             for packed in message.packed:
-                yield None if packed is None else unpack(packed)
+                yield None if packed is None else unpack_batch(packed)
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from trilith.tools.compare.learner_messages import (
     StreamEnd,
     TrialEnded,
     TrialsFailed,
-    portable,
+    to_picklable_error,
 )
 from trilith.tools.compare.sent_stream import SentStream
 from trilith.tools.compare.shared_batches import PlaceholderSource
@@ -48,7 +48,7 @@ class LearnerProcesses:
     def __init__(self, server: LearnerServer) -> None:
         self._server = server
         self._count = server.processes or available_cpus()
-        self._parts: list[_Part] = []
+        self._parts: list[_LearnerProcess] = []
 
     @property
     def pids(self) -> list[int]:
@@ -56,9 +56,9 @@ class LearnerProcesses:
 
     def compile(self, plans: Sequence[Plan]) -> None:
         """Compile the numba kernels that these jobs need. Raises the errors of LearnerServer.compile()."""
-        self._server.compile(Compile([_to_send(plan) for plan in plans]))
+        self._server.compile(Compile([_picklable_plan(plan) for plan in plans]))
 
-    def learn(
+    def run_trials(
         self,
         trials: Sequence[Trial],
         streams: Mapping[int, SharedTrialStream],
@@ -70,9 +70,9 @@ class LearnerProcesses:
         on_progress: Callable[[Mapping[int, TrialProgress]], None] | None,
     ) -> dict[int, TrialOutcome]:
         """Run the trials. Call compile() first. Raises RunError if a process dies."""
-        race.on_stop = self._halt
+        race.on_stop = self._stop_trials
         changed = threading.Condition()
-        sent = self._deal(trials, streams, race, clock, changed)
+        sent = self._assign_trials(trials, streams, race, clock, changed)
         try:
             for part in self._parts:
                 part.start(hashed=hashed)
@@ -80,7 +80,7 @@ class LearnerProcesses:
             while not all(part.has_ended for part in self._parts):
                 if stop.is_set() and not is_halted:
                     is_halted = True
-                    self._halt(None)
+                    self._stop_trials(None)
                 with changed:
                     changed.wait(_POLL_S)
                 for part in self._parts:
@@ -98,11 +98,11 @@ class LearnerProcesses:
                 part.close()
         learned = {n: result for part in self._parts for n, result in part.learned.items()}
         return {
-            trial.number: replace(learned[trial.number], reading_s=sent[trial.stream].spent_s)
+            trial.number: replace(learned[trial.number], reading_s=sent[trial.stream].cpu_time_s)
             for trial in trials
         }
 
-    def _deal(
+    def _assign_trials(
         self,
         trials: Sequence[Trial],
         streams: Mapping[int, SharedTrialStream],
@@ -124,16 +124,16 @@ class LearnerProcesses:
         self._parts = []
         for own, numbers in zip(dealt, wanted, strict=True):
             followed = {number: (sent[number], next(followers[number])) for number in numbers}
-            self._parts.append(_Part(self._server, own, followed, judge, changed))
+            self._parts.append(_LearnerProcess(self._server, own, followed, judge, changed))
         return sent
 
-    def _halt(self, number: int | None) -> None:
+    def _stop_trials(self, number: int | None) -> None:
         for part in self._parts:
             if number is None or number in part.looks:
                 part.send(Halt(number))
 
 
-class _Part:
+class _LearnerProcess:
     """One training process, with its trials' latest progress (`looks`) and final results (`learned`)."""
 
     def __init__(
@@ -158,13 +158,13 @@ class _Part:
         self._changed = changed
         self._error: Exception | None = None
         # The stream of each running trial. Replaced rather than mutated, because other threads read it.
-        self._learning = {trial.number: trial.stream for trial in trials}
-        self._room = {number: threading.Semaphore(_MOST_WAITING) for number in streams}
+        self._running_trials = {trial.number: trial.stream for trial in trials}
+        self._stream_permits = {number: threading.Semaphore(_MOST_WAITING) for number in streams}
         self._threads: list[threading.Thread] = []
 
     def start(self, *, hashed: bool) -> None:
-        self.send(Learn([replace(e, plan=_to_send(e.plan)) for e in self._trials], hashed))
-        self._begin(self._hear)
+        self.send(Learn([replace(e, plan=_picklable_plan(e.plan)) for e in self._trials], hashed))
+        self._start_thread(self._receive_loop)
 
     def send(self, message: object) -> bool:
         """Send a message, and return False if the process is gone."""
@@ -178,47 +178,49 @@ class _Part:
             raise self._error
 
     def close(self) -> None:
-        self._learning = {}
-        self._channel.end()
+        self._running_trials = {}
+        self._channel.shutdown()
         for stream, follower in self._streams.values():
-            stream.leave(follower)
+            stream.remove_follower(follower)
         for thread in self._threads:
             thread.join()
 
-    def _begin(self, work: Callable[..., None], *args: object) -> None:
+    def _start_thread(self, work: Callable[..., None], *args: object) -> None:
         thread = threading.Thread(target=work, args=args, name="learners", daemon=True)
         self._threads.append(thread)
         thread.start()
 
-    def _hear(self) -> None:
+    def _receive_loop(self) -> None:
         """Handle the process's messages until its trials end or it dies."""
         try:
             while not self.has_ended:
-                self._take(self._channel.receive()[0])
+                self._on_message(self._channel.receive()[0])
         except EOFError:
             names = ", ".join(trial.name for trial in self._trials)
             self._error = RunError(
                 f"the process that was training {names} was killed. If memory ran out, compare fewer "
                 "trials at a time"
             )
-        except Exception as error:  # noqa: BLE001  raised by learn()
+        except Exception as error:  # noqa: BLE001  raised by run_trials()
             self._error = error
         finally:
             self.has_ended = True
             with self._changed:
                 self._changed.notify_all()
 
-    def _take(self, message: object) -> None:
+    def _on_message(self, message: object) -> None:
         match message:
             case Opened():
-                self._begin(self._feed, message)
+                self._start_thread(self._send_batches, message)
             case BatchesTaken(stream):
-                self._room[stream].release()
+                self._stream_permits[stream].release()
             case CheckReached(number, blocks):
                 self._judge.record(number, blocks)
             case TrialEnded(number, at_end):
-                self._learning = {n: s for n, s in self._learning.items() if n != number}
-                self._judge.end(number, at_end=at_end)
+                self._running_trials = {
+                    n: s for n, s in self._running_trials.items() if n != number
+                }
+                self._judge.end_trial(number, at_end=at_end)
             case ProgressReport(looks):
                 self.looks.update(looks)
             case Finished(learned):
@@ -226,30 +228,30 @@ class _Part:
             case TrialsFailed(error):
                 self._error, self.has_ended = error, True
 
-    def _feed(self, opened: Opened) -> None:
+    def _send_batches(self, opened: Opened) -> None:
         """Send training batches to the process, waiting whenever too many are unacknowledged."""
-        number, room = opened.stream, self._room[opened.stream]
+        number, room = opened.stream, self._stream_permits[opened.stream]
         stream, follower = self._streams[number]
 
-        def is_left() -> bool:
-            return self.has_ended or number not in self._learning.values()
+        def should_stop() -> bool:
+            return self.has_ended or number not in self._running_trials.values()
 
         error: Exception | None = None
         try:
-            for parcel in stream.follow(follower, opened, is_left):
+            for parcel in stream.iter_for_follower(follower, opened, should_stop):
                 while not room.acquire(timeout=_POLL_S):
-                    if is_left():
+                    if should_stop():
                         return
                 if not self.send(parcel):
                     return
         except Exception as failure:  # noqa: BLE001  re-raised in every learner
-            error = portable(failure)
+            error = to_picklable_error(failure)
         finally:
-            stream.leave(follower)
+            stream.remove_follower(follower)
         self.send(StreamEnd(number, error))
 
 
-def _to_send(plan: Plan) -> Plan:
+def _picklable_plan(plan: Plan) -> Plan:
     """Return a picklable copy of a job configuration, with a placeholder source and without callbacks."""
     source = PlaceholderSource(tuple(plan.source.partitions()))
     return replace(

@@ -10,8 +10,8 @@ import sys
 from typing import Any, Self
 
 from trilith.base.forking import start_fork_server
-from trilith.base.jit.compilation import announce
-from trilith.base.process_channel import Parcel, ProcessChannel
+from trilith.base.jit.compilation import notify_compile_started
+from trilith.base.process_channel import ProcessChannel, SharedPayload
 from trilith.cluster.errors import RunError
 
 # How long to wait for the processes to exit after their channels close.
@@ -37,7 +37,7 @@ class LearnerServer:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._channel.end()
+        self._channel.shutdown()
         if not self._has_forked:
             self._process.kill()  # it may still be importing
         try:
@@ -53,7 +53,7 @@ class LearnerServer:
         plans: The job configurations (learner_messages.Compile). Raises RunError or a configuration's error.
         """
         try:
-            parcel = Parcel(plans)
+            parcel = SharedPayload(plans)
         except Exception as error:
             raise RunError(
                 f"cannot send these trials to other processes ({error}); add --processes 1 to train "
@@ -74,7 +74,7 @@ class LearnerServer:
         try:
             self._channel.send(message, files or ())
             while isinstance(reply := self._channel.receive()[0], str):
-                announce(reply)  # the name of a kernel that the server is compiling
+                notify_compile_started(reply)  # the name of a kernel that the server is compiling
         except (OSError, EOFError) as error:
             raise RunError(_HAS_DIED) from error
         return reply

@@ -13,7 +13,7 @@ import numpy as np
 from trilith.base.clock import thread_cpu_s
 from trilith.base.machine import available_cpus
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ingest.sources.passes import pass_of
+from trilith.ingest.sources.passes import pass_number
 from trilith.tools.compare.blocks import BlockSums
 from trilith.tools.compare.shared_batches import SharedBatches
 from trilith.tools.compare.trials import TrialOutcome, TrialProgress
@@ -37,7 +37,7 @@ _REPORTED_EVERY_S = 0.5
 _POLL_S = 0.05
 
 
-def learn_here(
+def run_trials_locally(
     trials: Sequence[Trial],
     streams: Mapping[int, SharedTrialStream],
     stop: threading.Event,
@@ -47,7 +47,7 @@ def learn_here(
     hashed: bool,
     on_progress: Callable[[Mapping[int, TrialProgress]], None] | None,
 ) -> dict[int, TrialOutcome]:
-    """Run all trials in this process, which also reads their streams. See learn_together()."""
+    """Run all trials in this process, which also reads their streams. See run_trials()."""
     stops = {trial.number: threading.Event() for trial in trials}
     race.on_stop = lambda number: stops[number].set()
     shared = {
@@ -60,12 +60,12 @@ def learn_here(
         )
         for number, stream in streams.items()
     }
-    return learn_together(
+    return run_trials(
         trials, shared, stops, stop, race, clock, hashed=hashed, on_progress=on_progress
     )
 
 
-def learn_together(
+def run_trials(
     trials: Sequence[Trial],
     streams: Mapping[int, SharedBatches],
     stops: Mapping[int, threading.Event],
@@ -95,14 +95,14 @@ def learn_together(
         for learner in learners.values():
             learner.start()
         reported_s = clock.monotonic_s()
-        while running := [learner for learner in learners.values() if learner.is_learning]:
+        while running := [learner for learner in learners.values() if learner.is_training]:
             if stop.is_set():
                 for event in stops.values():
                     event.set()
             running[0].join(_POLL_S)
             if on_progress is not None and clock.monotonic_s() - reported_s >= _REPORTED_EVERY_S:
                 reported_s = clock.monotonic_s()
-                on_progress({number: learner.look() for number, learner in learners.items()})
+                on_progress({number: learner.poll() for number, learner in learners.items()})
         return {number: learner.result(hashed=hashed) for number, learner in learners.items()}
 
 
@@ -125,20 +125,22 @@ class _Learner:
         )
         self._uncounted: list[tuple[I64, F32, F32, I64, F32 | None]] = []
         self._examples = self._waiting = 0
-        self._learning_s = 0.0
+        self._training_s = 0.0
         self._error: Exception | None = None
         self._progress: RunProgress | None = None
         self._run = LocalRun(
             replace(plan, train=replace(plan.train, early_stopping=False)),
             clock=clock,
             serve=False,
-            on_batch=self._count,
+            on_batch=self._record_predictions,
             open_stream=partial(shared.open_stream, follower),
         )
-        self._thread = threading.Thread(target=self._learn, name=f"setting-{number}", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run_training, name=f"setting-{number}", daemon=True
+        )
 
     @property
-    def is_learning(self) -> bool:
+    def is_training(self) -> bool:
         return self._thread.is_alive()
 
     def start(self) -> None:
@@ -153,10 +155,10 @@ class _Learner:
             self._thread.join()
         self._run.close()
 
-    def look(self) -> TrialProgress:
+    def poll(self) -> TrialProgress:
         metrics = self._run.metrics.totals()
         loss = metrics.log_loss if metrics.errors is None else metrics.errors.mean_square
-        return TrialProgress(self._trial.name, self._examples, self.is_learning, loss)
+        return TrialProgress(self._trial.name, self._examples, self.is_training, loss)
 
     def result(self, *, hashed: bool) -> TrialOutcome:
         return TrialOutcome(
@@ -164,28 +166,28 @@ class _Learner:
             metrics=self._run.metrics,
             digest=self._run.digest() if hashed else None,
             blocks=self._sums.blocks(),
-            learning_s=self._learning_s,
-            reading_s=self._shared.spent_s,
+            learning_s=self._training_s,
+            reading_s=self._shared.cpu_time_s,
             error=self._error,
         )
 
-    def _learn(self) -> None:
+    def _run_training(self) -> None:
         try:
             self._progress = self._run.run(self._stop)
         except Exception as error:  # noqa: BLE001  reported with the results
             self._error = error
             self._progress = self._run.progress()
         finally:
-            self._shared.leave(self._follower)
-            self._count_waiting()
+            self._shared.remove_follower(self._follower)
+            self._flush_predictions()
             at_end = self._error is None and not self._stop.is_set()
-            self._judge.end(self._trial.number, at_end=at_end)
+            self._judge.end_trial(self._trial.number, at_end=at_end)
 
-    def _count(self, records: MicroBatch, batch: Batch, predictions: F32) -> None:
+    def _record_predictions(self, records: MicroBatch, batch: Batch, predictions: F32) -> None:
         """Record a batch's predictions. Runs in the worker's thread."""
         self._examples += batch.size
-        self._learning_s = thread_cpu_s()
-        if batch.labels is None or not batch.size or pass_of(records.partitions[0]) > 0:
+        self._training_s = thread_cpu_s()
+        if batch.labels is None or not batch.size or pass_number(records.partitions[0]) > 0:
             return
         labels, weights = batch.labels, batch.example_counts(batch.labels)
         if labels.ndim > 1:
@@ -193,9 +195,9 @@ class _Learner:
         self._uncounted.append((records.places, predictions, labels, batch.event_ts_us, weights))
         self._waiting += batch.size
         if self._waiting >= _COUNTED_TOGETHER:
-            self._count_waiting()
+            self._flush_predictions()
 
-    def _count_waiting(self) -> None:
+    def _flush_predictions(self) -> None:
         waiting, self._uncounted, self._waiting = self._uncounted, [], 0
         if waiting:
             places, predictions, labels, event_ts_us, weights = zip(*waiting, strict=True)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import arrow_array, encoded
+from trilith.ingest.arrow import arrow_array, serialize
 from trilith.model.batch import FidColumn, Lookup
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64, U32, U64
     from trilith.worker.stream.micro_batch import MicroBatch
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
 
 class PackedLookup(NamedTuple):
@@ -38,7 +38,7 @@ class PackedBatch(NamedTuple):
     records: An Arrow IPC stream of the columns that the metrics need, if any.
     """
 
-    prepared: Prepared
+    prepared: PreparedBatch
     fids: U64
     features: tuple[str, ...]
     offsets: Mapping[str, I64]
@@ -49,7 +49,9 @@ class PackedBatch(NamedTuple):
 _NO_RECORDS: pa.RecordBatch = pa.RecordBatch.from_pylist([], schema=pa.schema([]))
 
 
-def pack(prepared: Prepared, columns: Sequence[str], optional: Sequence[str] = ()) -> PackedBatch:
+def pack(
+    prepared: PreparedBatch, columns: Sequence[str], optional: Sequence[str] = ()
+) -> PackedBatch:
     """Pack a batch for pickling.
 
     Keeps the record `columns` (all columns if one is missing), and those of `optional` that exist.
@@ -67,21 +69,24 @@ def pack(prepared: Prepared, columns: Sequence[str], optional: Sequence[str] = (
         fids=np.concatenate(fids) if fids else np.empty(0, np.uint64),
         features=(*batch.columns,),
         offsets={name: c.offsets for name, c in batch.columns.items() if c.offsets is not None},
-        records=_wanted(
+        records=_pack_columns(
             records, [*columns, *(n for n in optional if n in records.columns.schema.names)]
         ),
         lookups=None
         if lookups is None
         else {
             table: PackedLookup(
-                lookup.fids, lookup.counts, (*lookup.inverse,), lookup.places([*lookup.inverse])
+                lookup.fids,
+                lookup.counts,
+                (*lookup.inverse,),
+                lookup.inverse_index([*lookup.inverse]),
             )
             for table, lookup in lookups.items()
         },
     )
 
 
-def unpack(packed: PackedBatch) -> Prepared:
+def unpack_batch(packed: PackedBatch) -> PreparedBatch:
     """Rebuild a training batch from its packed form, without copying the arrays.
 
     The batch's records have only the columns that pack() kept, or their stream positions if it kept none.
@@ -97,15 +102,15 @@ def unpack(packed: PackedBatch) -> Prepared:
         begin = end
     return replace(
         prepared,
-        records=replace(records, columns=_records(packed.records, records)),
+        records=replace(records, columns=_unpack_records(packed.records, records)),
         batch=replace(batch, columns=columns),
         lookups=None
         if lookups is None
-        else {table: _lookup(lookup, columns) for table, lookup in lookups.items()},
+        else {table: _unpack_lookup(lookup, columns) for table, lookup in lookups.items()},
     )
 
 
-def _lookup(packed: PackedLookup, columns: Mapping[str, FidColumn]) -> Lookup:
+def _unpack_lookup(packed: PackedLookup, columns: Mapping[str, FidColumn]) -> Lookup:
     inverse: dict[str, I64] = {}
     begin = 0
     for name in packed.features:
@@ -115,15 +120,15 @@ def _lookup(packed: PackedLookup, columns: Mapping[str, FidColumn]) -> Lookup:
     return Lookup(packed.fids, packed.counts, inverse, packed.inverse)
 
 
-def _wanted(records: MicroBatch, columns: Sequence[str]) -> bytes | None:
+def _pack_columns(records: MicroBatch, columns: Sequence[str]) -> bytes | None:
     if not columns:
         return None
     known = set(records.columns.schema.names)
     wanted = records.columns.select([*columns]) if known.issuperset(columns) else records.columns
-    return encoded(wanted)
+    return serialize(wanted)
 
 
-def _records(packed: bytes | None, records: MicroBatch) -> pa.RecordBatch:
+def _unpack_records(packed: bytes | None, records: MicroBatch) -> pa.RecordBatch:
     if packed is None:
         return pa.RecordBatch.from_arrays([arrow_array(records.places)], ["place"])
     with pa.ipc.open_stream(packed) as stream:

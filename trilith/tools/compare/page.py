@@ -8,8 +8,8 @@ import numpy as np
 
 from trilith.base import formatting
 from trilith.model.assembly.event_time import OffsetClock
-from trilith.tools.compare.blocks import aligned
-from trilith.tools.report.charts import Level, LineChart, Series
+from trilith.tools.compare.blocks import align_blocks
+from trilith.tools.report.charts import LineChart, ReferenceLine, Series
 from trilith.tools.report.intervals import MOST_INTERVALS, ConfidenceInterval, interval_chart
 from trilith.tools.report.page import DataTable, Page, Plot, Tile
 from trilith.worker.metrics.verdict import Verdict
@@ -36,11 +36,11 @@ def comparison_page(title: str, contenders: Sequence[TrialResult], found: Findin
         verdict=Verdict(None, found.verdict),
         tiles=(
             Tile("Best", best.name),
-            Tile(loss.capitalize(), formatting.metric(best.loss)),
-            Tile("AUC", formatting.metric(best.auc)),
+            Tile(loss.capitalize(), formatting.format_metric(best.loss)),
+            Tile("AUC", formatting.format_metric(best.auc)),
             Tile("Examples", f"{best.examples:,}"),
         ),
-        plots=(_interval_plot(found), *_course_plot(contenders, found)),
+        plots=(_interval_plot(found), *_loss_over_time_plot(contenders, found)),
         metrics=(),
         tables=(comparison_table(found), period_table(contenders, found)),
     )
@@ -68,13 +68,13 @@ def comparison_table(found: Findings) -> DataTable:
             (
                 trial.name + marks,
                 *(
-                    formatting.metric(value, digits)
+                    formatting.format_metric(value, digits)
                     if trial is found.best
-                    else f"{formatting.metric(value, digits)} {signed(difference, digits)}"
+                    else f"{formatting.format_metric(value, digits)} {format_difference(difference, digits)}"
                     for value, difference, digits in figures_of
                 ),
-                formatting.metric(1e6 * trial.processor_s, 2),
-                formatting.size(trial.allocated_bytes),
+                formatting.format_metric(1e6 * trial.processor_s, 2),
+                formatting.format_bytes(trial.allocated_bytes),
             )
         )
     share = f"{100 * found.level:.0f}"
@@ -92,7 +92,7 @@ def period_table(contenders: Sequence[TrialResult], found: Findings) -> DataTabl
     """Return a table of how far each trial's loss is above the best trial's, per time period."""
     clock = contenders[found.best.number].plan.examples.event_time
     timed = not isinstance(clock, OffsetClock)
-    until = [formatting.instant(period.end_us) for period in found.best.periods]
+    until = [formatting.format_timestamp(period.end_us) for period in found.best.periods]
     # Show only as much of the timestamps as distinguishes them.
     days, minutes = ({timestamp[:end] for timestamp in until} for end in (10, 16))
     shown = slice(11, None) if len(days) == 1 else slice(16 if len(minutes) == len(until) else None)
@@ -104,7 +104,9 @@ def period_table(contenders: Sequence[TrialResult], found: Findings) -> DataTabl
         (
             trial.name,
             *(
-                formatting.metric(period.loss) if trial is found.best else signed(period.above)
+                formatting.format_metric(period.loss)
+                if trial is found.best
+                else format_difference(period.above)
                 for period in trial.periods
             ),
         )
@@ -119,7 +121,7 @@ def period_table(contenders: Sequence[TrialResult], found: Findings) -> DataTabl
     )
 
 
-def signed(difference: Difference | None, digits: int = 4) -> str:
+def format_difference(difference: Difference | None, digits: int = 4) -> str:
     if difference is None:
         return formatting.UNKNOWN
     if difference.margin is None:
@@ -133,7 +135,7 @@ def _interval_plot(found: Findings) -> Plot:
             trial.name,
             trial.against_best.loss.value,
             trial.against_best.loss.margin,
-            1 if trial.stopped else 0 if trial.against_best.loss.is_clear else 2,
+            1 if trial.stopped else 0 if trial.against_best.loss.is_significant else 2,
         )
         for trial in found.contenders
         if trial is not found.best and trial.against_best.loss is not None
@@ -150,10 +152,10 @@ def _interval_plot(found: Findings) -> Plot:
     )
 
 
-def _course_plot(contenders: Sequence[TrialResult], found: Findings) -> list[Plot]:
+def _loss_over_time_plot(contenders: Sequence[TrialResult], found: Findings) -> list[Plot]:
     """Plot the runners-up against the best trial over time, unless the stream is too short."""
     shown = [trial for trial in found.contenders if not trial.stopped][: _LINES + 1]
-    blocks = aligned([contenders[trial.number].blocks for trial in shown])
+    blocks = align_blocks([contenders[trial.number].blocks for trial in shown])
     n = len(blocks[0]) // _BLOCKS_A_POINT * _BLOCKS_A_POINT
     if len(shown) < 2 or n < 3 * _BLOCKS_A_POINT:
         return []
@@ -175,11 +177,11 @@ def _course_plot(contenders: Sequence[TrialResult], found: Findings) -> list[Plo
         f"{loss} above the best",
         series,
         "{:+.5f}",
-        levels=(Level(0.0, found.best.name),),
+        levels=(ReferenceLine(0.0, found.best.name),),
         x_unit="records",
     )
     return [
-        Plot.of(
+        Plot.from_chart(
             "Runners-up over time",
             "Below the dotted line, a trial was better than the overall best trial.",
             chart,

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.worker.metrics.jackknife import margin_of, sums_without_each
+from trilith.worker.metrics.jackknife import jackknife_margin, leave_one_out_sums
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64
-    from trilith.tools.compare.blocks import Blocks
+    from trilith.tools.compare.blocks import LossBlocks
 
 # With fewer blocks, the variance estimate is too unreliable.
 _LEAST_BLOCKS = 8
@@ -33,7 +33,7 @@ class Difference:
     margin: float | None
 
     @property
-    def is_clear(self) -> bool:
+    def is_significant(self) -> bool:
         """Whether the confidence interval excludes 0."""
         return self.margin is not None and abs(self.value) > self.margin
 
@@ -50,33 +50,35 @@ class Differences:
     calibration: Difference | None
 
 
-def differences(first: Blocks, other: Blocks, *, level: float) -> Differences:
+def metric_differences(first: LossBlocks, other: LossBlocks, *, level: float) -> Differences:
     """Return `first`'s metrics minus `other`'s on the same examples, with confidence intervals at `level`."""
-    metrics = _losses, _aucs, _calibrations
-    return Differences(*(_difference(metric(first), metric(other), level) for metric in metrics))
+    metrics = _jackknife_losses, _jackknife_aucs, _jackknife_calibrations
+    return Differences(
+        *(_jackknife_difference(metric(first), metric(other), level) for metric in metrics)
+    )
 
 
-def loss_difference(first: Blocks, other: Blocks, *, level: float) -> Difference | None:
+def loss_difference(first: LossBlocks, other: LossBlocks, *, level: float) -> Difference | None:
     """Return `first`'s loss minus `other`'s, with a confidence interval at `level`."""
-    return _difference(_losses(first), _losses(other), level)
+    return _jackknife_difference(_jackknife_losses(first), _jackknife_losses(other), level)
 
 
-def mean_loss(blocks: Blocks) -> float:
+def mean_loss(blocks: LossBlocks) -> float:
     """Return the mean loss of all examples, or 0 if there are none."""
     return float(blocks.losses.sum() / max(blocks.weights.sum(), 1e-300))
 
 
-def auc_of(blocks: Blocks) -> float | None:
+def overall_auc(blocks: LossBlocks) -> float | None:
     """Return the AUC of all examples, or None if it is undefined."""
-    return _finite(_aucs(blocks)[0])
+    return _nan_to_none(_jackknife_aucs(blocks)[0])
 
 
-def calibration_of(blocks: Blocks) -> float | None:
+def overall_calibration(blocks: LossBlocks) -> float | None:
     """Return the sum of predictions divided by the sum of labels, or None if it is undefined."""
-    return _finite(_calibrations(blocks)[0])
+    return _nan_to_none(_jackknife_calibrations(blocks)[0])
 
 
-def _difference(first: F64, other: F64, level: float) -> Difference | None:
+def _jackknife_difference(first: F64, other: F64, level: float) -> Difference | None:
     """Return the difference in a metric between two models, with a jackknife confidence margin."""
     apart = first - other
     if math.isnan(apart[0]):
@@ -84,29 +86,29 @@ def _difference(first: F64, other: F64, level: float) -> Difference | None:
     n = len(apart) - 1
     if n < _LEAST_BLOCKS or np.isnan(apart).any():
         return Difference(float(apart[0]), None)
-    return Difference(float(apart[0]), margin_of(apart[1:], level=level))
+    return Difference(float(apart[0]), jackknife_margin(apart[1:], level=level))
 
 
-def _losses(blocks: Blocks) -> F64:
-    return _ratio(blocks.losses, blocks.weights)
+def _jackknife_losses(blocks: LossBlocks) -> F64:
+    return _jackknife_ratios(blocks.losses, blocks.weights)
 
 
-def _calibrations(blocks: Blocks) -> F64:
-    return _ratio(blocks.predictions, blocks.positives)
+def _jackknife_calibrations(blocks: LossBlocks) -> F64:
+    return _jackknife_ratios(blocks.predictions, blocks.positives)
 
 
-def _ratio(above: F64, below: F64) -> F64:
+def _jackknife_ratios(above: F64, below: F64) -> F64:
     """Return sum(above) / sum(below), followed by the n ratios that each omit one element (jackknife)."""
     with np.errstate(divide="ignore", invalid="ignore"):
-        found: F64 = sums_without_each(above) / sums_without_each(below)
+        found: F64 = leave_one_out_sums(above) / leave_one_out_sums(below)
     found[~np.isfinite(found)] = np.nan
     return found
 
 
-def _aucs(blocks: Blocks) -> F64:
+def _jackknife_aucs(blocks: LossBlocks) -> F64:
     if blocks.histograms is None:
         return np.full(len(blocks) + 1, np.nan)
-    counts = sums_without_each(blocks.histograms.astype(np.float64))
+    counts = leave_one_out_sums(blocks.histograms.astype(np.float64))
     negatives, positives = counts[:, 0], counts[:, 1]
     below = np.cumsum(negatives, axis=1) - 0.5 * negatives
     pairs = negatives.sum(axis=1) * positives.sum(axis=1)
@@ -115,5 +117,5 @@ def _aucs(blocks: Blocks) -> F64:
     return found
 
 
-def _finite(value: float) -> float | None:
+def _nan_to_none(value: float) -> float | None:
     return None if math.isnan(value) else float(value)

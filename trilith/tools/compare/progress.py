@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base import formatting
-from trilith.base.machine import free_memory_share
+from trilith.base.machine import free_memory_fraction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -35,7 +35,7 @@ class ComparisonProgress:
     def record(self, looks: Sequence[TrialProgress]) -> None:
         """Show the progress if it is due, and warn once if memory is low."""
         now_s = self._clock.monotonic_s()
-        if not self._has_warned and free_memory_share() < _LEAST_FREE:
+        if not self._has_warned and free_memory_fraction() < _LEAST_FREE:
             self._has_warned = True
             self._notify(
                 f"less than {100 * _LEAST_FREE:.0f} % of the memory is free, and {len(looks)} models "
@@ -58,5 +58,5 @@ def progress_line(looks: Sequence[TrialProgress], elapsed_s: float) -> str:
     known = [(look.loss, look.name) for look in learning if look.loss is not None]
     if known:
         loss, name = min(known)
-        parts.append(f"ahead: {name} ({formatting.metric(loss)})")
+        parts.append(f"ahead: {name} ({formatting.format_metric(loss)})")
     return "  ".join(parts)

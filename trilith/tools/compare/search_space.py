@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from trilith.job.errors import JobFileError, JobFileProblem
-from trilith.tools.compare.configurations import key_path, variation
+from trilith.tools.compare.configurations import parse_key_path, parse_variation
 
 if TYPE_CHECKING:
     from trilith.job.schema.document import KeyPath
@@ -34,23 +34,23 @@ class Dimension:
     by_ratio: bool = False
 
 
-def dimension(text: str) -> Dimension:
+def parse_dimension(text: str) -> Dimension:
     """Parse KEY=LOW..HIGH or KEY=VALUE,VALUE… into a dimension. Raises JobFileError."""
     key, _, values = text.partition("=")
     found = _RANGE.fullmatch(values.strip())
     if found is None:
         try:
-            chosen = variation(text)
+            chosen = parse_variation(text)
         except JobFileError as error:
-            raise _rejection(key, error.problems[0].message.replace("4,8", "4..32")) from error
+            raise _option_error(key, error.problems[0].message.replace("4,8", "4..32")) from error
         return Dimension(key, chosen.path, chosen.values)
     is_whole = all(end.lstrip("+-").isdecimal() for end in found.groups())
     low, high = (float(end) for end in found.groups())
     if not low < high:
-        raise _rejection(key, f"found {values}; a range must ascend, as in model.dim=4..32")
+        raise _option_error(key, f"found {values}; a range must ascend, as in model.dim=4..32")
     by_ratio = low > 0 and high / low >= _BY_RATIO
-    return Dimension(key, key_path(key), (), low, high, is_whole, by_ratio)
+    return Dimension(key, parse_key_path(key), (), low, high, is_whole, by_ratio)
 
 
-def _rejection(key: str, message: str) -> JobFileError:
+def _option_error(key: str, message: str) -> JobFileError:
     return JobFileError([JobFileProblem("--search", line=None, key=key, message=message)])

@@ -6,8 +6,8 @@ import threading
 from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.clock import thread_cpu_s
-from trilith.base.process_channel import Parcel
-from trilith.ingest.stream.events import live, retained
+from trilith.base.process_channel import SharedPayload
+from trilith.ingest.stream.events import as_live, as_retaining_source
 from trilith.tools.compare.learner_messages import Batches
 from trilith.tools.compare.packed_batches import pack
 from trilith.tools.compare.shared_batches import MOST_AHEAD
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 def can_be_sent(source: Source) -> bool:
     """Return whether one process can read the source for others: it must be finite and have no retention."""
-    return live(source) is None and retained(source) is None
+    return as_live(source) is None and as_retaining_source(source) is None
 
 
 class SentStream:
@@ -38,51 +38,51 @@ class SentStream:
         self, number: int, stream: SharedTrialStream, clock: Clock, *, followers: int
     ) -> None:
         self._number, self._stream, self._clock = number, stream, clock
-        self._opening = threading.Lock()
+        self._open_lock = threading.Lock()
         self._opened: Opened | None = None
         batch_size = stream.plan.train.batch_size
-        self._at_once = batches_at_once(batch_size)
-        self._shared: SharedStream[Parcel] = SharedStream(
-            self._parcels(),
+        self._batches_at_once = batches_at_once(batch_size)
+        self._shared: SharedStream[SharedPayload] = SharedStream(
+            self._iter_parcels(),
             followers=followers,
-            most_ahead=MOST_AHEAD // (batch_size * self._at_once),
+            most_ahead=MOST_AHEAD // (batch_size * self._batches_at_once),
             processor_s=thread_cpu_s,
         )
 
     @property
-    def spent_s(self) -> float:
+    def cpu_time_s(self) -> float:
         """CPU seconds spent on reading, preparing and packing."""
         return self._shared.spent_s
 
-    def follow(
+    def iter_for_follower(
         self, follower: int, opened: Opened, is_left: Callable[[], bool]
-    ) -> Iterator[Parcel]:
+    ) -> Iterator[SharedPayload]:
         """Yield all messages for one process, and then raise the read error if there was one.
 
         `is_left` is polled while waiting, and returns True if the process needs no more messages.
         """
-        with self._opening:
+        with self._open_lock:
             self._opened = self._opened or opened
-        return self._shared.follow(follower, is_left)
+        return self._shared.iter_for_follower(follower, is_left)
 
-    def leave(self, follower: int) -> None:
+    def remove_follower(self, follower: int) -> None:
         """Unregister a process, so that the others do not wait for it."""
-        self._shared.leave(follower)
+        self._shared.remove_follower(follower)
 
-    def _parcels(self) -> Iterator[Parcel]:
+    def _iter_parcels(self) -> Iterator[SharedPayload]:
         opened = self._opened
-        assert opened is not None  # noqa: S101  # follow() has set it
+        assert opened is not None  # noqa: S101  # iter_for_follower() has set it
         plan = self._stream.plan
         columns, served = plan.train.metrics.columns, plan.examples.features.served_columns
         request = StreamRequest(
-            opened.partitions, opened.states, is_over=lambda: self._shared.is_over
+            opened.partitions, opened.states, is_over=lambda: self._shared.is_finished
         )
-        for group in grouped(self._stream.read(self._clock, request), self._at_once):
+        for group in iter_groups(self._stream.read(self._clock, request), self._batches_at_once):
             packed = [None if batch is None else pack(batch, columns, served) for batch in group]
-            yield Parcel(Batches(self._number, packed))
+            yield SharedPayload(Batches(self._number, packed))
 
 
-def grouped(items: Iterator[T], most: int) -> Iterator[list[T]]:
+def iter_groups(items: Iterator[T], most: int) -> Iterator[list[T]]:
     """Yield the items in lists of up to `most`. If the iterator raises, yield the earlier items first."""
     error: Exception | None = None
     has_ended = False

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.stream import Positions
     from trilith.worker.batch_loop import Passes
-    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.preparation import PreparedBatch
 
     # Yields the requested batches of all passes, with None after each pass.
-    Read = Callable[[StreamRequest], Iterator[Prepared | None]]
+    Read = Callable[[StreamRequest], Iterator[PreparedBatch | None]]
 
 # How many examples one model may be ahead of another. The examples in between stay in memory.
 MOST_AHEAD = 1 << 16
@@ -39,7 +39,7 @@ class SharedTrialStream:
     plan: Plan
     with_lookups: bool
 
-    def read(self, clock: Clock, request: StreamRequest) -> Iterator[Prepared | None]:
+    def read(self, clock: Clock, request: StreamRequest) -> Iterator[PreparedBatch | None]:
         lookups = LookupBuilder(self.plan.examples.features.layout.tables)
         for _, batches in open_stream(self.plan, clock, request):
             for prepared in batches:
@@ -82,13 +82,13 @@ class SharedBatches:
         self._plan = plan
         self._clock = clock
         self._read = read
-        self._opening = threading.Lock()
+        self._open_lock = threading.Lock()
         self._partitions: Sequence[str] | None = None
         self._states: Sequence[Positions] = ()
         at_once = batches_at_once(plan.train.batch_size)
         # None marks the end of a pass.
-        self._shared: SharedStream[Prepared | None] = SharedStream(
-            self._prepared(),
+        self._shared: SharedStream[PreparedBatch | None] = SharedStream(
+            self._read_batches(),
             followers=followers,
             most_ahead=MOST_AHEAD // plan.train.batch_size,
             at_once=at_once,
@@ -97,41 +97,41 @@ class SharedBatches:
         )
 
     @property
-    def spent_s(self) -> float:
+    def cpu_time_s(self) -> float:
         """CPU seconds spent on reading and preparing, for all models together."""
         return self._shared.spent_s
 
-    def leave(self, follower: int) -> None:
+    def remove_follower(self, follower: int) -> None:
         """Unregister a worker, so that the others do not wait for it."""
-        self._shared.leave(follower)
+        self._shared.remove_follower(follower)
 
     def open_stream(self, follower: int, request: StreamRequest) -> Passes:
         """Open the stream for one worker."""
         has_begun = any(at for state in request.states for at in state.values())
-        with self._opening:
+        with self._open_lock:
             if self._partitions is None:
                 self._partitions, self._states = request.partitions, request.states
         is_partial = has_begun or request.skips or request.only_uneven
-        is_shared = not (is_partial or self._shared.has_begun(follower))
+        is_shared = not (is_partial or self._shared.has_started(follower))
         if is_shared and list(request.partitions) == list(self._partitions):
-            return self._passes(follower, request.is_over)
-        self._shared.leave(follower)
+            return self._iter_passes(follower, request.is_over)
+        self._shared.remove_follower(follower)
         return open_stream(self._plan, self._clock, request)
 
-    def _passes(self, follower: int, is_over: Callable[[], bool]) -> Passes:
-        batches = self._shared.follow(follower, is_over)
+    def _iter_passes(self, follower: int, is_over: Callable[[], bool]) -> Passes:
+        batches = self._shared.iter_for_follower(follower, is_over)
         for number in range(self._plan.train.passes):
             yield number, _until_end_of_pass(batches)
 
-    def _prepared(self) -> Iterator[Prepared | None]:
+    def _read_batches(self) -> Iterator[PreparedBatch | None]:
         yield from self._read(
             StreamRequest(
-                self._partitions or (), self._states, is_over=lambda: self._shared.is_over
+                self._partitions or (), self._states, is_over=lambda: self._shared.is_finished
             )
         )
 
 
-def _until_end_of_pass(batches: Iterator[Prepared | None]) -> Iterator[Prepared]:
+def _until_end_of_pass(batches: Iterator[PreparedBatch | None]) -> Iterator[PreparedBatch]:
     try:
         for prepared in batches:
             if prepared is None:

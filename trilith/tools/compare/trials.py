@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from trilith.job.plan import Plan
-    from trilith.tools.compare.blocks import Blocks
+    from trilith.tools.compare.blocks import LossBlocks
     from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
@@ -43,7 +43,7 @@ class TrialOutcome:
     progress: RunProgress
     metrics: ProgressiveMetrics
     digest: str | None
-    blocks: Blocks
+    blocks: LossBlocks
     learning_s: float
     reading_s: float
     error: Exception | None

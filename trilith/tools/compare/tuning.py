@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import optuna
 
-from trilith.tools.compare.findings import findings
+from trilith.tools.compare.findings import rank_trials
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -76,12 +76,12 @@ def tune(
         if budget.time_s is not None and round_began_s - began_s + longest_s > budget.time_s:
             break
         requested = [study.ask() for _ in range(min(left, budget.together - (not found)))]
-        tried = [_suggested(trial, dimensions) for trial in requested]
+        tried = [_suggest_changes(trial, dimensions) for trial in requested]
         as_it_is: list[Changes] = [] if found else [{}]
         trials = compare([*as_it_is, *tried])
         if trials is None:
             break
-        losses = _losses(trials)
+        losses = _trial_losses(trials)
         for trial, loss in zip(requested, losses[len(as_it_is) :], strict=True):
             if loss is None:
                 study.tell(trial, state=optuna.trial.TrialState.FAIL)
@@ -99,11 +99,11 @@ def tune(
     return found
 
 
-def _suggested(trial: Any, dimensions: Sequence[Dimension]) -> Changes:
-    return {dimension.path: _value(trial, dimension) for dimension in dimensions}
+def _suggest_changes(trial: Any, dimensions: Sequence[Dimension]) -> Changes:
+    return {dimension.path: _suggest_value(trial, dimension) for dimension in dimensions}
 
 
-def _value(trial: Any, dimension: Dimension) -> Any:
+def _suggest_value(trial: Any, dimension: Dimension) -> Any:
     if dimension.choices:
         # Choose by index, because Optuna does not accept lists or mappings.
         return dimension.choices[
@@ -119,9 +119,9 @@ def _value(trial: Any, dimension: Dimension) -> Any:
     return min(dimension.high, max(dimension.low, float(f"{value:.{_DIGITS}g}")))
 
 
-def _losses(contenders: Sequence[TrialResult]) -> list[float | None]:
+def _trial_losses(contenders: Sequence[TrialResult]) -> list[float | None]:
     """Return each trial's loss, or None if it failed or trained on nothing."""
-    found = findings(contenders)
+    found = rank_trials(contenders)
     losses: list[float | None] = [None] * len(contenders)
     for trial in found.contenders if found is not None else ():
         if trial.error is None and found is not None:

@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import where
+from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.joiner.keys import keys_of
+from trilith.ingest.joiner.keys import compute_join_keys
 from trilith.ingest.joiner.spec import CORRECTS, PLANNED, REQUEST
-from trilith.ingest.log.reader import LogCursor, LogReader, is_log
+from trilith.ingest.log.reader import LogCursor, LogReader, is_log_folder
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.stream.events import ACTED, COUNTER, SHOWN
 from trilith.job.opening.file import all_columns_reader
 from trilith.job.schema.problems import did_you_mean
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.columns.values import texts
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.values import as_strings
 from trilith.model.labeling.labels import USUAL_ENCODING, binary_labels
 from trilith.tools.evaluation.estimates import LoggedChoices
 
@@ -49,7 +49,7 @@ class ChoiceColumns:
     predicted: str | None = None
     expected: str | None = None
 
-    def by_option(self) -> list[tuple[str, str]]:
+    def columns_by_option(self) -> list[tuple[str, str]]:
         named = {
             "--reward": self.reward,
             "--propensity": self.propensity,
@@ -63,8 +63,8 @@ class ChoiceColumns:
         ]
 
     @property
-    def numbers(self) -> tuple[str, ...]:
-        names = (name for option, name in self.by_option() if option != "--request")
+    def numeric_columns(self) -> tuple[str, ...]:
+        names = (name for option, name in self.columns_by_option() if option != "--request")
         return tuple(dict.fromkeys(names))
 
 
@@ -85,7 +85,7 @@ class Coverage(NamedTuple):
 
 def column_names(path: str) -> frozenset[str]:
     """Return the names of all columns in a log. Raises the same errors as read_choices()."""
-    return frozenset(name for records in _records(path) for name in records.schema.names)
+    return frozenset(name for records in _read_records(path) for name in records.schema.names)
 
 
 def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Coverage]:
@@ -95,17 +95,17 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
     SourceSpecError if a column is missing or holds no probabilities, or if too few requests remain. Also raises
     SourceError or CorruptSegmentError.
     """
-    wanted = dict.fromkeys((*columns.numbers, CORRECTS, PLANNED))
+    wanted = dict.fromkeys((*columns.numeric_columns, CORRECTS, PLANNED))
     keys: list[U64] = []
     numbers: dict[str, list[F64]] = {name: [] for name in wanted}
     requests: list[Any] = []
     known: set[str] = set()
-    for records in map(_without_counters, _records(path)):
+    for records in map(_without_counters, _read_records(path)):
         known.update(records.schema.names)
-        keys.append(keys_of(records)[0][:, 0])
+        keys.append(compute_join_keys(records)[0][:, 0])
         for name in wanted:
             is_there = name in records.schema.names
-            found = numbers_of(records.column(name)).values if is_there else None
+            found = parse_numbers(records.column(name)).values if is_there else None
             if name == columns.reward and found is not None and np.isnan(found).all():
                 found = binary_labels(records.column(name))[0]  # words, such as yes and no
             numbers[name].append(np.full(records.num_rows, np.nan) if found is None else found)
@@ -115,7 +115,7 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
             requests.append(ids.cast(pa.string()))
     if not known:
         raise SourceSpecError("the log has no records")
-    for option, name in columns.by_option():
+    for option, name in columns.columns_by_option():
         if name not in known:
             raise SourceSpecError(
                 f"there is no column {name}{did_you_mean(name, sorted(known))}; there are {', '.join(sorted(known))}: name "
@@ -132,9 +132,9 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
     binary, encoding = binary_labels(pa.array(rewards))
     if encoding not in (None, USUAL_ENCODING) and (np.isnan(binary) == np.isnan(rewards)).all():
         rewards, notes = binary, [f"{columns.reward} has {encoding}, read as 0/1 as in training"]
-    values[columns.reward] = _corrected(rewards, np.concatenate(keys), corrects)
-    firsts = {name: values[name][~corrects] for name in columns.numbers}
-    log, coverage = _choices(columns, firsts, request[~corrects], values[PLANNED][~corrects])
+    values[columns.reward] = _apply_reward_corrections(rewards, np.concatenate(keys), corrects)
+    firsts = {name: values[name][~corrects] for name in columns.numeric_columns}
+    log, coverage = _build_choices(columns, firsts, request[~corrects], values[PLANNED][~corrects])
     return log, coverage._replace(warnings=(*notes, *coverage.warnings))
 
 
@@ -142,11 +142,11 @@ def _without_counters(records: pa.RecordBatch) -> pa.RecordBatch:
     """Drop the joiner's count-only records."""
     if COUNTER not in records.schema.names:
         return records
-    kinds = texts(records[COUNTER])[0].to_numpy(zero_copy_only=False)
-    return where(records, (kinds != SHOWN) & (kinds != ACTED))
+    kinds = as_strings(records[COUNTER])[0].to_numpy(zero_copy_only=False)
+    return filter_rows(records, (kinds != SHOWN) & (kinds != ACTED))
 
 
-def _corrected(rewards: F64, keys: U64, corrects: Bool) -> F64:
+def _apply_reward_corrections(rewards: F64, keys: U64, corrects: Bool) -> F64:
     """Give each row the reward of the follow-up example with the same key, if there is one."""
     later = np.flatnonzero(corrects & ~np.isnan(rewards))
     if not len(later):
@@ -156,7 +156,7 @@ def _corrected(rewards: F64, keys: U64, corrects: Bool) -> F64:
     return np.where(keys[match] == keys, rewards[match], rewards)
 
 
-def _choices(
+def _build_choices(
     columns: ChoiceColumns, values: dict[str, F64], request: I64, planned: F64
 ) -> tuple[LoggedChoices, Coverage]:
     n = len(request)
@@ -186,9 +186,9 @@ def _choices(
         why = f"clients changed the slate of {changed:,} requests, whose propensities are therefore unknown"
         raise SourceSpecError(
             "fewer than two requests have all that an estimate needs: a numeric reward, a propensity "
-            f"in (0, 1] and a target probability; {why if changed else _lacking(columns, values)}"
+            f"in (0, 1] and a target probability; {why if changed else _describe_missing_data(columns, values)}"
         )
-    warnings = [*_invalid_probabilities(columns, values)]
+    warnings = [*_check_probabilities(columns, values)]
     if reported:
         warnings.append(
             f"clients changed the slate in {changed:,} of {reported:,} requests with a report of shown "
@@ -196,7 +196,7 @@ def _choices(
             "these depend on the chosen items. To avoid this, filter the candidates before the request."
         )
 
-    def column(name: str | None) -> F64 | None:
+    def kept_column(name: str | None) -> F64 | None:
         return None if name is None else values[name][kept]
 
     target = columns.target
@@ -207,15 +207,15 @@ def _choices(
         targets=np.full(int(kept.sum()), target)
         if isinstance(target, float)
         else values[target][kept],
-        predicted=column(columns.predicted),
-        expected=column(columns.expected),
+        predicted=kept_column(columns.predicted),
+        expected=kept_column(columns.expected),
     )
     return log, Coverage(int((~kept).sum()), reported, changed, tuple(warnings))
 
 
-def _invalid_probabilities(columns: ChoiceColumns, values: Mapping[str, F64]) -> Iterator[str]:
+def _check_probabilities(columns: ChoiceColumns, values: Mapping[str, F64]) -> Iterator[str]:
     """Yield a warning for each column with values outside [0, 1]. Raises SourceSpecError if it has many."""
-    for option, name in columns.by_option():
+    for option, name in columns.columns_by_option():
         if option in ("--propensity", "--target"):
             given = values[name][~np.isnan(values[name])]
             count = np.count_nonzero((given < 0) | (given > 1))
@@ -229,7 +229,7 @@ def _invalid_probabilities(columns: ChoiceColumns, values: Mapping[str, F64]) ->
                 yield f"{problem}; their requests are left out, which may bias the estimates"
 
 
-def _lacking(columns: ChoiceColumns, values: Mapping[str, F64]) -> str:
+def _describe_missing_data(columns: ChoiceColumns, values: Mapping[str, F64]) -> str:
     for name, column in values.items():
         if not np.isfinite(column).any():
             return f"column {name} has no number"
@@ -242,13 +242,13 @@ def _lacking(columns: ChoiceColumns, values: Mapping[str, F64]) -> str:
     return "check that the logged requests used exploration"
 
 
-def _records(path: str) -> Iterator[pa.RecordBatch]:
-    if logs := _logs(Path(path)):
+def _read_records(path: str) -> Iterator[pa.RecordBatch]:
+    if logs := _partition_folders(Path(path)):
         for folder in logs:
             log = LogReader(folder)
-            cursor = LogCursor(log, log.first)
+            cursor = LogCursor(log, log.first_offset)
             try:
-                for _, records in cursor.batches(log.present_end(), _ROWS):
+                for _, records in cursor.batches(log.durable_end(), _ROWS):
                     yield records
             finally:
                 cursor.close()
@@ -258,13 +258,13 @@ def _records(path: str) -> Iterator[pa.RecordBatch]:
             yield chunk.columns
 
 
-def _logs(folder: Path) -> list[Path]:
+def _partition_folders(folder: Path) -> list[Path]:
     """Return the partition folders of an event stream, or [] if `folder` is not a stream."""
     if not folder.is_dir():
         return []
-    if is_log(folder):
+    if is_log_folder(folder):
         return [folder]
-    inside = sorted(path for path in folder.iterdir() if path.is_dir() and is_log(path))
+    inside = sorted(path for path in folder.iterdir() if path.is_dir() and is_log_folder(path))
     streams = [path.name for path in inside if not path.name.isdecimal()]
     if streams:
         likely = "examples" if "examples" in streams else streams[0]

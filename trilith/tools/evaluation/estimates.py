@@ -68,19 +68,19 @@ class Estimates:
     warnings: tuple[str, ...] = ()
 
 
-def estimate(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
+def estimate_reward(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
     """Estimate the target policy's reward. The confidence intervals need a few dozen rewards."""
     count = int(log.requests[-1]) + 1
     starts = np.searchsorted(log.requests, np.arange(count))
     ratios = log.targets / log.propensities
-    weights, above = _products(ratios, log.requests, starts)
+    weights, above = _cumulative_products(ratios, log.requests, starts)
 
-    def by_request(values: F64) -> F64:
+    def sum_by_request(values: F64) -> F64:
         return np.bincount(log.requests, values, count).astype(np.float64)
 
     width = NormalDist().inv_cdf((1 + confidence) / 2) / np.sqrt(count)
 
-    def mean(values: F64) -> Estimate:
+    def mean_with_interval(values: F64) -> Estimate:
         value, margin = float(values.mean()), float(values.std(ddof=1) * width)
         return Estimate(value, value - margin, value + margin)
 
@@ -94,23 +94,23 @@ def estimate(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
     robust = None
     if log.predicted is not None and log.expected is not None:
         beyond = weights * (log.rewards - log.predicted)
-        robust = mean(by_request(above * log.expected + beyond))
+        robust = mean_with_interval(sum_by_request(above * log.expected + beyond))
     effective = float(last.sum() ** 2 / max((last**2).sum(), 1e-300))
-    warning = _miscalibrated(weights[starts]) or _miscalibrated(last)
+    warning = _miscalibration_warning(weights[starts]) or _miscalibration_warning(last)
     if effective < _LEAST_EFFECTIVE:
         warning = "the policies differ too much for this log: do not trust these estimates"
     return Estimates(
         requests=count,
         effective=effective,
-        logged=mean(by_request(log.rewards)),
-        ips=mean(by_request(weights * log.rewards)),
-        snips=mean(by_request(moved)),
+        logged=mean_with_interval(sum_by_request(log.rewards)),
+        ips=mean_with_interval(sum_by_request(weights * log.rewards)),
+        snips=mean_with_interval(sum_by_request(moved)),
         doubly_robust=robust,
         warnings=(warning,) if warning else (),
     )
 
 
-def _miscalibrated(weights: F64) -> str | None:
+def _miscalibration_warning(weights: F64) -> str | None:
     """Return a warning if one position's importance weights do not average 1, as they do in a valid log."""
     mean, error = weights.mean(), weights.std(ddof=1) / np.sqrt(len(weights))
     if abs(mean - 1) <= max(_WEIGHT_TOLERANCE, _WEIGHT_ERRORS * error):
@@ -122,7 +122,7 @@ def _miscalibrated(weights: F64) -> str | None:
     )
 
 
-def _products(ratios: F64, requests: I64, starts: I64) -> tuple[F64, F64]:
+def _cumulative_products(ratios: F64, requests: I64, starts: I64) -> tuple[F64, F64]:
     """Return the cumulative product of each request's ratios, including and excluding each position."""
     weights, above = ratios.copy(), np.ones(len(ratios))
     places = np.arange(len(ratios)) - starts[requests]

@@ -12,11 +12,11 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from trilith.job.schema.problems import did_you_mean
-from trilith.model.columns.arrow import is_list, lists_of, plain
-from trilith.model.columns.list_parsing import parts_of
+from trilith.model.columns.arrow import as_lists, is_list, simplify
+from trilith.model.columns.list_parsing import split_values
 from trilith.model.columns.missing import USUAL
-from trilith.model.columns.numbers import numbers_of
-from trilith.model.columns.values import texts
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.values import as_strings
 from trilith.tools.init.errors import InitError
 
 if TYPE_CHECKING:
@@ -33,22 +33,22 @@ _BLANKS = frozenset(
 )
 
 
-def vocabulary(text: str) -> frozenset[str]:
+def word_set(text: str) -> frozenset[str]:
     """Return the set of space-separated words in `text`."""
     return frozenset(text.split())
 
 
-ID_WORDS = vocabulary("id ids uid uuid guid key code sku asin isbn hash zip zipcode postcode ip")
-USER_WORDS = vocabulary(
+ID_WORDS = word_set("id ids uid uuid guid key code sku asin isbn hash zip zipcode postcode ip")
+USER_WORDS = word_set(
     "user userid uid customer visitor visitorid reader reviewer member viewer client patient account shopper"
 )
-ITEM_WORDS = vocabulary(
+ITEM_WORDS = word_set(
     "item itemid iid product movie movieid film article video ad adid song track book recipe sku asin "
     "headline news post listing creative offer content"
 )
 
 
-class Profile:
+class ColumnProfile:
     """One sampled column.
 
     codes: For each record, the index of its value in `values`, or -1 if the value is missing.
@@ -58,10 +58,10 @@ class Profile:
     def __init__(self, name: str, column: Column) -> None:
         self.name = name
         self.words = tuple(word.lower() for word in _WORD.findall(name))
-        self.column = plain(column)
+        self.column = simplify(column)
         self.is_typed_list = is_list(self.column.type)
         self.is_nested = pt.is_nested(self.column.type) and not self.is_typed_list
-        strings: Any = texts(self.column)[0]
+        strings: Any = as_strings(self.column)[0]
         encoded = strings.dictionary_encode()
         found: list[str] = encoded.dictionary.to_pylist()
         is_value = np.array(
@@ -76,7 +76,7 @@ class Profile:
     def has_word(self, words: frozenset[str]) -> bool:
         return not words.isdisjoint(self.words)
 
-    def is_named(self, words: frozenset[str]) -> bool:
+    def has_name_in(self, words: frozenset[str]) -> bool:
         """Return whether the name is one of `words`, alone or with a suffix as in user_id."""
         own = [word for word in self.words if word not in ("id", "ids", "name", "key", "idx")]
         return bool(own) and own[-1] in words and (len(own) == 1 or self.words[-1] == "id")
@@ -84,10 +84,10 @@ class Profile:
     @property
     def is_id(self) -> bool:
         """Whether the name says that the column holds IDs."""
-        return not ID_WORDS.isdisjoint(self.words[-1:]) or self.is_named(USER_WORDS | ITEM_WORDS)
+        return not ID_WORDS.isdisjoint(self.words[-1:]) or self.has_name_in(USER_WORDS | ITEM_WORDS)
 
     @cached_property
-    def blanks(self) -> list[str]:
+    def missing_markers(self) -> list[str]:
         """The values such as "?" that a numeric column uses for a missing number."""
         return [
             value for value in self.values if value.strip().lower() in _BLANKS and value != "NA"
@@ -98,11 +98,11 @@ class Profile:
         """The values as numbers, with NaN for the missing ones, or None if the column is not numeric."""
         if not self.values or self.is_typed_list or pt.is_temporal(self.column.type):
             return None
-        head = numbers_of(pa.array(self.values[:200], pa.string())).values
+        head = parse_numbers(pa.array(self.values[:200], pa.string())).values
         if np.isnan(head).mean() > 0.7:
             return None
-        parsed = numbers_of(pa.array(self.values, pa.string())).values
-        is_blank = np.isin(np.array(self.values, object), [*self.blanks, "NA"])
+        parsed = parse_numbers(pa.array(self.values, pa.string())).values
+        is_blank = np.isin(np.array(self.values, object), [*self.missing_markers, "NA"])
         invalid = self.counts[~np.isfinite(parsed) & ~is_blank].sum()
         if invalid > 0.02 * self.counts.sum() or not np.isfinite(parsed).any():
             return None
@@ -127,7 +127,7 @@ class Profile:
         return None
 
     @cached_property
-    def is_printed_list(self) -> bool:
+    def is_stringified_list(self) -> bool:
         """Whether the values are strings such as "['a', 'b']"."""
         values = self.values[:200]
         if (
@@ -136,30 +136,32 @@ class Profile:
             or not all(value.lstrip()[0] in "[(" for value in values)
         ):
             return False
-        parts = parts_of(pa.array(values, pa.string()), None)
+        parts = split_values(pa.array(values, pa.string()), None)
         return parts is not None and parts.lists.values.to_pylist() != values
 
     @property
     def is_list(self) -> bool:
-        return self.is_typed_list or self.is_printed_list or self.separator is not None
+        return self.is_typed_list or self.is_stringified_list or self.separator is not None
 
     @property
     def list_separator(self) -> str | None:
         """The `separator` setting with which training reads the lists."""
-        return None if self.is_printed_list else self.separator
+        return None if self.is_stringified_list else self.separator
 
     @cached_property
     def lists(self) -> list[list[str]]:
         """The first records' values as lists of strings. A single value is a list of one."""
         head = self.column.slice(0, _LISTS_SAMPLED)
-        parts = None if self.is_typed_list else parts_of(texts(head)[0], self.list_separator)
-        found = lists_of(head) if parts is None else parts.lists
-        flat: list[Any] = texts(found.values)[0].to_pylist()
+        parts = (
+            None if self.is_typed_list else split_values(as_strings(head)[0], self.list_separator)
+        )
+        found = as_lists(head) if parts is None else parts.lists
+        flat: list[Any] = as_strings(found.values)[0].to_pylist()
         edges = found.offsets.tolist()
         return [[value for value in flat[a:b] if value] for a, b in pairwise(edges)]
 
 
-def find_column(columns: Mapping[str, Profile], name: str, option: str) -> Profile:
+def find_column(columns: Mapping[str, ColumnProfile], name: str, option: str) -> ColumnProfile:
     """Return the column that an option names. Raises InitError if there is none.
 
     Case, punctuation and a type suffix are ignored. A number is a position, starting at 1.
@@ -179,7 +181,7 @@ def find_column(columns: Mapping[str, Profile], name: str, option: str) -> Profi
     )
 
 
-def ranks(values: F64) -> F64:
+def rank_fractions(values: F64) -> F64:
     """Return each value's rank from 0 to 1. Ties share their mean rank, and NaN ranks lowest."""
     _, codes, counts = np.unique(
         np.nan_to_num(values, nan=-np.inf), return_inverse=True, return_counts=True
@@ -188,7 +190,7 @@ def ranks(values: F64) -> F64:
     return found
 
 
-def effect(groups: I64, target: F64) -> tuple[float, float]:
+def effect_size(groups: I64, target: F64) -> tuple[float, float]:
     """Measure how well group means predict a target, with a one-way analysis of variance.
 
     Returns the share of variance explained, adjusted for the number of groups, and its z-score.

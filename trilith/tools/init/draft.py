@@ -8,33 +8,33 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.job.recipe.intercept import intercept_for
+from trilith.job.recipe.intercept import intercept_feature
 from trilith.model.columns.missing import USUAL
 from trilith.model.loss import LOSSES
-from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, Profile, vocabulary
-from trilith.tools.init.drafter import Draft, Drafter, LeftOut, Options
+from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, ColumnProfile, word_set
+from trilith.tools.init.drafter import Draft, Drafter, ExcludedColumn, Options
 from trilith.tools.init.errors import InitError, NoIdsError, NoLabelError
 from trilith.tools.init.features import (
     Feature,
-    clock_features,
     infer_feature,
     list_item_feature,
-    why_useless,
+    time_of_week_features,
+    uselessness_reason,
 )
-from trilith.tools.init.label import infer_label, label_column
-from trilith.tools.init.leaks import leak_of, strength
+from trilith.tools.init.label import find_label_column, infer_label
+from trilith.tools.init.leaks import detect_leak, ranking_strength
 from trilith.tools.init.pairs import select_pairs
 from trilith.tools.init.recommender import RecommenderDrafter
-from trilith.tools.init.sample import sample_of
+from trilith.tools.init.sample import sample_data
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.tools.init.event_time import Times
+    from trilith.tools.init.event_time import TimeColumn
     from trilith.tools.init.label import Label
     from trilith.tools.init.sample import Sample
 
-_SLATES = vocabulary("impression request query search srch slate pageview display")
+_SLATES = word_set("impression request query search srch slate pageview display")
 # Hidden layers need about this many examples to beat a simpler model.
 _ENOUGH_FOR_LAYERS = 5_000
 _ENOUGH_OF_A_CLASS = 100
@@ -45,41 +45,41 @@ def draft_job(path: str, options: Options) -> Draft:
 
     Data without a label gets a recommender. Raises InitError if the user must decide something, or SourceError if the data is unreadable.
     """
-    sample = sample_of(path, options.source)
+    sample = sample_data(path, options.source)
     records = sample.records
     names = records.schema.names
     parents = {name.rpartition(".")[0] for name in names}
     columns = {
-        name: Profile(name, records[name])
+        name: ColumnProfile(name, records[name])
         for name in names
         if name not in parents or not pt.is_nested(records[name].type)  # members replace an object
     }
     are_named = sample.source.get("header", True) or options.source.columns is not None
     if options.wants_recommender:
-        return RecommenderDrafter(sample, columns, options).draft(are_named=are_named)
+        return RecommenderDrafter(sample, columns, options).build_draft(are_named=are_named)
     try:
-        chosen = label_column(columns, options.label, are_named=are_named)
+        chosen = find_label_column(columns, options.label, are_named=are_named)
         others = [column for column in columns.values() if column is not chosen]
         label = infer_label(chosen, others, options.positive_if, options.loss)
     except NoLabelError as error:
         if options.wants_label:
             raise
         try:
-            return RecommenderDrafter(sample, columns, options).draft(are_named=are_named)
+            return RecommenderDrafter(sample, columns, options).build_draft(are_named=are_named)
         except NoIdsError:
             raise NoLabelError(
                 f"{error}. For a log of positive events, such as purchases, give --user and --item. "
                 "For a list of items, give --online and --item"
             ) from None
-    draft = _LabelDrafter(sample, columns, label, options).draft()
+    draft = _LabelDrafter(sample, columns, label, options).build_draft()
     may_be_list = options.online and not options.wants_label and not label.explode
-    if may_be_list and RecommenderDrafter(sample, columns, options).listed_item() is not None:
+    if may_be_list and RecommenderDrafter(sample, columns, options).item_list_column() is not None:
         note = "if the file is a list of items without a label, give --model recommender"
         return replace(draft, notes=[*draft.notes, note])
     return draft
 
 
-def with_pairs(draft: Draft) -> Draft:
+def add_pair_counts(draft: Draft) -> Draft:
     """Add pair counts to a draft whose features are final, if its model supports them."""
     loss = draft.sections.get("label", {}).get("loss", "logistic")
     if draft.label is None or not LOSSES[loss].stacked_labels or "bandit" in draft.sections:
@@ -97,18 +97,18 @@ def with_pairs(draft: Draft) -> Draft:
 
 class _LabelDrafter(Drafter):
     def __init__(
-        self, sample: Sample, columns: Mapping[str, Profile], label: Label, options: Options
+        self, sample: Sample, columns: Mapping[str, ColumnProfile], label: Label, options: Options
     ) -> None:
         super().__init__(sample, columns, options)
         self._label = label
         self._times.pop(label.column.name, None)
 
-    def draft(self) -> Draft:
-        time = self._event_time()
+    def build_draft(self) -> Draft:
+        time = self._select_event_time()
         self._add_label(is_timed=time is not None)
-        features = self._features(time)
+        features = self._infer_features(time)
         self._add_model(features, is_timed=time is not None and time.is_calendar)
-        return self._drafted(time, features, self._label, self._item(features))
+        return self._build_draft(time, features, self._label, self._find_item_column(features))
 
     def _add_label(self, *, is_timed: bool) -> None:
         label = self._label
@@ -120,7 +120,7 @@ class _LabelDrafter(Drafter):
         if label.target is None:
             return
         target = label.target[~np.isnan(label.target)]
-        self._tolerate(1 - len(target) / len(label.target), "label")
+        self._allow_unusable_share(1 - len(target) / len(label.target), "label")
         changes = np.count_nonzero(np.diff(target))
         if not changes and self._sample.is_complete:
             raise InitError(
@@ -139,67 +139,71 @@ class _LabelDrafter(Drafter):
                 f"few records have the rarer label ({rarer}), so the model may not beat the base rate"
             )
 
-    def _features(self, time: Times | None) -> list[Feature]:
+    def _infer_features(self, time: TimeColumn | None) -> list[Feature]:
         options, label = self._options, self._label
         kinds = self._given_kinds()
-        kept = {*kinds, *(self._named(name, "--keep") for name in options.keep)}
+        kept = {*kinds, *(self._find_column(name, "--keep") for name in options.keep)}
         if options.item is not None and not label.explode:
-            kept.add(self._named(options.item, "--item"))
+            kept.add(self._find_column(options.item, "--item"))
         if label.column.name in kept:
             raise InitError(f"{label.column.name} is the label, so it cannot be a feature")
-        dropped = {self._named(name, "--drop") for name in options.drop}
+        dropped = {self._find_column(name, "--drop") for name in options.drop}
         exploded = {source: name for name, source in label.explode.get("columns", {}).items()}
         features, blanks = [], set[str]()
-        for name, column in sorted(self._columns.items(), key=lambda pair: _place(pair[1])):
+        for name, column in sorted(self._columns.items(), key=lambda pair: _sort_key(pair[1])):
             if name == next(iter(exploded), None):
                 features.append(list_item_feature(exploded[name], column, is_item=True))
             elif column is label.column or (time and column is time.column and name not in kept):
                 continue
             elif name in dropped:
-                self._left_out.append(LeftOut(name, "as given"))
-            elif name not in kept and (left_out := self._why_not(column, time)):
-                self._left_out.append(left_out)
+                self._excluded.append(ExcludedColumn(name, "as given"))
+            elif name not in kept and (left_out := self._exclusion_reason(column, time)):
+                self._excluded.append(left_out)
             elif name in exploded:
                 features.append(list_item_feature(name, column, is_item=False))
             else:
                 features.append(infer_feature(column, label.target, kinds.get(name)))
                 if features[-1].entry["kind"] == "numeric":
-                    blanks.update(column.blanks)
-                if name not in kept and (auc := strength(column, label)) > 0.9:
+                    blanks.update(column.missing_markers)
+                if name not in kept and (auc := ranking_strength(column, label)) > 0.9:
                     self._notes.append(
                         f"{name} alone predicts the label very well ({auc:.2f}); if it is unknown at "
                         f"request time, give --drop {name}"
                     )
         if not features:
-            reasons = "".join(f"; {entry.column}: {entry.reason}" for entry in self._left_out)
+            reasons = "".join(f"; {entry.column}: {entry.reason}" for entry in self._excluded)
             raise InitError(f"no column is usable as a feature{reasons}. Give --keep COLUMN")
         if blanks:
             self._sections["missing"] = [*sorted(blanks), *USUAL]
             self._reasons["missing"] = f"numeric columns use {', '.join(sorted(blanks))}"
-        clocks = [] if time is None else clock_features(time, label.target)
+        clocks = [] if time is None else time_of_week_features(time, label.target)
         features += [feature for feature in clocks if feature.entry["name"] not in self._columns]
-        if intercept := intercept_for([feature.entry for feature in features]):
+        if intercept := intercept_feature([feature.entry for feature in features]):
             features.append(Feature(intercept, "a constant ID, which per-example training needs"))
         return features
 
-    def _why_not(self, column: Profile, time: Times | None) -> LeftOut | None:
+    def _exclusion_reason(
+        self, column: ColumnProfile, time: TimeColumn | None
+    ) -> ExcludedColumn | None:
         name, times = column.name, self._times.get(column.name)
         if self._label.explode.get("columns", {}).get(name, name) != name:
-            return LeftOut(name, "explode uses this name for the shown item")
-        useless = why_useless(column, is_complete=self._sample.is_complete)
+            return ExcludedColumn(name, "explode uses this name for the shown item")
+        useless = uselessness_reason(column, is_complete=self._sample.is_complete)
         # A row ID may follow the label too, but "row ID" is the better explanation.
-        if (useless is None or not column.present.all()) and (leak := leak_of(column, self._label)):
-            return LeftOut(name, leak, is_leak=True)
+        if (useless is None or not column.present.all()) and (
+            leak := detect_leak(column, self._label)
+        ):
+            return ExcludedColumn(name, leak, is_leak=True)
         if times is not None and len(column.values) > 1:
             if time is not None and (times.us > time.us)[times.us >= 0].mean() > 0.9:
-                return LeftOut(name, "it is a time after the event", is_leak=True)
-            return LeftOut(name, "it is a time, but not the event time")
+                return ExcludedColumn(name, "it is a time after the event", is_leak=True)
+            return ExcludedColumn(name, "it is a time, but not the event time")
         if useless is not None:
-            return LeftOut(name, useless)
-        if column.is_id and column.is_named(_SLATES) and column.words[-1] == "id":
+            return ExcludedColumn(name, useless)
+        if column.is_id and column.has_name_in(_SLATES) and column.words[-1] == "id":
             if not self._label.explode and self._label.is_binary:
                 self._train.setdefault("metrics", {}).setdefault("impression", name)
-            return LeftOut(name, "it identifies a slate")
+            return ExcludedColumn(name, "it identifies a slate")
         return None
 
     def _add_model(self, features: Sequence[Feature], *, is_timed: bool) -> None:
@@ -220,18 +224,18 @@ class _LabelDrafter(Drafter):
         self._sections["model"] = {"kind": self._options.model or kind}
         self._reasons["model"] = "as given" if self._options.model else reason
 
-    def _item(self, features: Sequence[Feature]) -> str | None:
+    def _find_item_column(self, features: Sequence[Feature]) -> str | None:
         if self._label.explode:
             return str(next(iter(self._label.explode["columns"])))
         if self._options.item is not None:
-            return self._named(self._options.item, "--item")
+            return self._find_column(self._options.item, "--item")
         names = (
             feature.entry["name"] for feature in features if feature.entry["kind"] == "categorical"
         )
         found = (self._columns[name] for name in names if name in self._columns)
-        return next((column.name for column in found if column.is_named(ITEM_WORDS)), None)
+        return next((column.name for column in found if column.has_name_in(ITEM_WORDS)), None)
 
 
-def _place(column: Profile) -> bool:
+def _sort_key(column: ColumnProfile) -> bool:
     """Sort the user first, because statistics take the first context feature for the user."""
-    return not column.is_named(USER_WORDS)
+    return not column.has_name_in(USER_WORDS)

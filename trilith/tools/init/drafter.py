@@ -14,7 +14,7 @@ from trilith.tools.init.event_time import (
     check_unambiguous,
     choose_event_time,
     needs_sorting,
-    times_in,
+    parse_times,
 )
 from trilith.tools.init.features import KINDS
 from trilith.tools.init.sample import FormatOptions
@@ -22,8 +22,8 @@ from trilith.tools.init.sample import FormatOptions
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.tools.init.columns import Profile
-    from trilith.tools.init.event_time import Times
+    from trilith.tools.init.columns import ColumnProfile
+    from trilith.tools.init.event_time import TimeColumn
     from trilith.tools.init.features import Feature
     from trilith.tools.init.label import Label
     from trilith.tools.init.sample import Sample
@@ -71,7 +71,7 @@ class Options:
 
 
 @dataclass(frozen=True, slots=True)
-class LeftOut:
+class ExcludedColumn:
     """A column that is not a feature, and the reason."""
 
     column: str
@@ -94,7 +94,7 @@ class Draft:
     sections: dict[str, Any]
     reasons: dict[str, str]
     features: Sequence[Feature]
-    left_out: Sequence[LeftOut]
+    left_out: Sequence[ExcludedColumn]
     label: Label | None
     newest_us: int | None
     item: str | None
@@ -106,28 +106,34 @@ class Draft:
 class Drafter:
     """Collects a job's sections, with their reasons and notes. A subclass adds the features and the model."""
 
-    def __init__(self, sample: Sample, columns: Mapping[str, Profile], options: Options) -> None:
+    def __init__(
+        self, sample: Sample, columns: Mapping[str, ColumnProfile], options: Options
+    ) -> None:
         self._sample, self._columns, self._options = sample, columns, options
         self._sections: dict[str, Any] = {"source": dict(sample.source)}
         self._reasons: dict[str, str] = {}
         self._train: dict[str, Any] = {}
         self._notes = list(sample.notes)
-        self._left_out: list[LeftOut] = []
+        self._excluded: list[ExcludedColumn] = []
         self._times = {
-            name: found for name, column in columns.items() if (found := times_in(column))
+            name: found for name, column in columns.items() if (found := parse_times(column))
         }
 
-    def _drafted(
-        self, time: Times | None, features: Sequence[Feature], label: Label | None, item: str | None
+    def _build_draft(
+        self,
+        time: TimeColumn | None,
+        features: Sequence[Feature],
+        label: Label | None,
+        item: str | None,
     ) -> Draft:
-        dates = time.valid if time is not None and time.is_calendar else None
+        dates = time.valid_us if time is not None and time.is_calendar else None
         sections = self._sections | ({"train": self._train} if self._train else {})
         return Draft(
             self._sample,
             sections,
             self._reasons,
             features,
-            self._left_out,
+            self._excluded,
             label,
             newest_us=None if dates is None else int(dates.max()),
             item=item,
@@ -135,7 +141,7 @@ class Drafter:
             oldest_us=None if dates is None else int(dates.min()),
         )
 
-    def _event_time(self) -> Times | None:
+    def _select_event_time(self) -> TimeColumn | None:
         name, form = self._options.time, self._options.time_format
         time = choose_event_time(list(self._times.values()))
         if name == "none" and name not in self._columns:
@@ -146,7 +152,7 @@ class Drafter:
             column = find_column(
                 self._columns, name or (time.column.name if time else ""), "--time"
             )
-            time = times_in(column, is_certain=True, given=form)
+            time = parse_times(column, is_certain=True, given=form)
             if time is None:
                 raise InitError(
                     f"cannot read {column.name} as times, such as {next(iter(column.values), 'none')}; "
@@ -158,7 +164,8 @@ class Drafter:
         check_unambiguous(time)
         self._sections["event_time"] = time.section
         first, last = (
-            np.datetime64(int(time_us), "us") for time_us in (time.valid.min(), time.valid.max())
+            np.datetime64(int(time_us), "us")
+            for time_us in (time.valid_us.min(), time.valid_us.max())
         )
         reason = f"from {first.astype('M8[D]')} to {last.astype('M8[D]')}"
         if not time.is_calendar:
@@ -170,19 +177,21 @@ class Drafter:
         if time.span_us > 14 * DAY_US:
             days = next((days for days in (1, 7) if time.span_us < 200 * days * DAY_US), 30)
             self._train["metrics"] = {"window": f"{days}d"}
-        self._tolerate(1 - len(time.valid) / len(time.us), "event time")
+        self._allow_unusable_share(1 - len(time.valid_us) / len(time.us), "event time")
         return time
 
-    def _tolerate(self, share: float, what: str) -> None:
+    def _allow_unusable_share(self, share: float, what: str) -> None:
         if share > 0.01:
             self._notes.append(f"{share:.0%} of records have no valid {what}, and will be skipped")
             self._train["max_unusable"] = None
 
-    def _named(self, name: str, option: str) -> str:
+    def _find_column(self, name: str, option: str) -> str:
         return find_column(self._columns, name, option).name
 
     def _given_kinds(self) -> dict[str, str]:
-        kinds = {self._named(name, "--kind"): kind for name, kind in self._options.kinds.items()}
+        kinds = {
+            self._find_column(name, "--kind"): kind for name, kind in self._options.kinds.items()
+        }
         if unknown := set(kinds.values()) - set(KINDS):
             raise InitError(f"--kind: unknown kind {min(unknown)}; use one of {', '.join(KINDS)}")
         return kinds

@@ -13,7 +13,7 @@ import pyarrow.types as pt
 
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features.rows import InputRows
-from trilith.tools.init.columns import vocabulary
+from trilith.tools.init.columns import word_set
 from trilith.tools.init.errors import InitError
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64
     from trilith.model.columns.arrow import Column
-    from trilith.tools.init.columns import Profile
+    from trilith.tools.init.columns import ColumnProfile
 
 HOUR_US = 3_600_000_000
 DAY_US = 24 * HOUR_US
@@ -29,11 +29,11 @@ DAY_US = 24 * HOUR_US
 _EARLIEST_US, _LATEST_US = (
     int(datetime(year, 1, 1, tzinfo=UTC).timestamp()) * 1_000_000 for year in (1990, 2050)
 )
-_STAMPS = vocabulary("timestamp ts datetime")
-_TIMES = _STAMPS | vocabulary("time date at hour day dt t when epoch unix known start created")
-_EVENTS = _STAMPS | vocabulary("event shown impression request served")
+_STAMPS = word_set("timestamp ts datetime")
+_TIMES = _STAMPS | word_set("time date at hour day dt t when epoch unix known start created")
+_EVENTS = _STAMPS | word_set("event shown impression request served")
 # Times that describe a user or an item, or that follow the event.
-_OTHER_TIMES = vocabulary(
+_OTHER_TIMES = word_set(
     "birth born dob signup registered registration joined since release released published publish "
     "expires expiry last first known label labeled attributed conversion converted end ended updated "
     "resolved closed"
@@ -50,7 +50,7 @@ _DIGIT_PATTERNS = {8: "%y%m%d%H", 10: "%Y%m%d%H", 12: "%Y%m%d%H%M"}
 
 
 @dataclass(frozen=True, slots=True)
-class Times:
+class TimeColumn:
     """A column that holds times.
 
     format: A unit or a strptime pattern, as in EventTimeSpec.
@@ -58,29 +58,29 @@ class Times:
     rival: Another pattern that fits equally well, but gives other times.
     """
 
-    column: Profile
+    column: ColumnProfile
     format: str
     us: I64
     rival: str | None = None
 
     @property
-    def valid(self) -> I64:
+    def valid_us(self) -> I64:
         return self.us[self.us >= 0]
 
     @property
     def is_calendar(self) -> bool:
         """Whether the values are dates, as opposed to seconds since the log began."""
-        return bool(np.median(self.valid) >= _EARLIEST_US)
+        return bool(np.median(self.valid_us) >= _EARLIEST_US)
 
     @property
     def span_us(self) -> int:
-        first, last = np.quantile(self.valid, [0.001, 0.999])
+        first, last = np.quantile(self.valid_us, [0.001, 0.999])
         return int(last - first)
 
     @property
-    def in_order(self) -> float:
+    def ordered_fraction(self) -> float:
         """The share of records that are not older than the previous record."""
-        return float((np.diff(self.valid) >= 0).mean()) if len(self.valid) > 1 else 1.0
+        return float((np.diff(self.valid_us) >= 0).mean()) if len(self.valid_us) > 1 else 1.0
 
     @property
     def section(self) -> dict[str, str]:
@@ -89,9 +89,9 @@ class Times:
         return {"column": self.column.name} | ({} if self.format == "auto" else {key: self.format})
 
 
-def times_in(
-    column: Profile, *, is_certain: bool = False, given: str | None = None
-) -> Times | None:
+def parse_times(
+    column: ColumnProfile, *, is_certain: bool = False, given: str | None = None
+) -> TimeColumn | None:
     """Parse a column as times. Return None if it holds something else.
 
     is_certain: Whether the user says that the column holds times. given: The user's unit or pattern.
@@ -100,13 +100,13 @@ def times_in(
         return None
     found = []
     head = pa.array(column.values[:20], pa.string())
-    for form in [given] if given else _formats(column, is_certain=is_certain):
-        if not pt.is_temporal(column.column.type) and (_parsed(head, form) >= 0).mean() < 0.5:
+    for form in [given] if given else _candidate_formats(column, is_certain=is_certain):
+        if not pt.is_temporal(column.column.type) and (_parse_times(head, form) >= 0).mean() < 0.5:
             continue
-        times = Times(column, form, _parsed(column.column, form))
-        if len(times.valid) < 0.9 * column.present.sum():
+        times = TimeColumn(column, form, _parse_times(column.column, form))
+        if len(times.valid_us) < 0.9 * column.present.sum():
             continue
-        is_plausible = _EARLIEST_US <= np.median(times.valid) < _LATEST_US
+        is_plausible = _EARLIEST_US <= np.median(times.valid_us) < _LATEST_US
         if given or form == "s" or column.numbers is None or is_plausible:
             found.append(times)
             if column.numbers is not None or form == "auto":
@@ -114,22 +114,25 @@ def times_in(
     if not found:
         return None
     # 01/02/2024 is ambiguous, unless only one reading fits all values or puts the records in order.
-    found.sort(key=lambda candidate: (-len(candidate.valid), candidate.in_order < 1))
+    found.sort(key=lambda candidate: (-len(candidate.valid_us), candidate.ordered_fraction < 1))
     best = found[0]
     for other in found[1:]:
-        is_as_good = (len(other.valid), other.in_order < 1) == (len(best.valid), best.in_order < 1)
+        is_as_good = (len(other.valid_us), other.ordered_fraction < 1) == (
+            len(best.valid_us),
+            best.ordered_fraction < 1,
+        )
         if is_as_good and (other.us != best.us).any():
-            return Times(column, best.format, best.us, other.format)
+            return TimeColumn(column, best.format, best.us, other.format)
     return best
 
 
-def choose_event_time(candidates: Sequence[Times]) -> Times | None:
+def choose_event_time(candidates: Sequence[TimeColumn]) -> TimeColumn | None:
     """Return the time at which the records' events happened, or None if no column seems to hold it."""
     usable = [
         candidate
         for candidate in candidates
-        if len(candidate.valid) >= 0.9 * len(candidate.us)
-        and (candidate.in_order > 0.99 or not candidate.column.has_word(_OTHER_TIMES))
+        if len(candidate.valid_us) >= 0.9 * len(candidate.us)
+        and (candidate.ordered_fraction > 0.99 or not candidate.column.has_word(_OTHER_TIMES))
     ]
     most = max((len(candidate.column.values) for candidate in usable), default=0)
     return max(
@@ -139,16 +142,16 @@ def choose_event_time(candidates: Sequence[Times]) -> Times | None:
             candidate.is_calendar,
             len(candidate.column.values) > 0.01 * most,
             candidate.column.has_word(_EVENTS),
-            candidate.in_order > 0.99,
+            candidate.ordered_fraction > 0.99,
             len(candidate.column.values) > 0.8 * most,
             # A label becomes known after its event.
-            -np.median(candidate.valid),
+            -np.median(candidate.valid_us),
         ),
         default=None,
     )
 
 
-def check_unambiguous(times: Times) -> None:
+def check_unambiguous(times: TimeColumn) -> None:
     """Raise InitError if the day and the month could be swapped."""
     if times.rival is not None:
         raise InitError(
@@ -157,7 +160,7 @@ def check_unambiguous(times: Times) -> None:
         )
 
 
-def needs_sorting(times: Times, file_of: I64, *, is_complete: bool) -> bool:
+def needs_sorting(times: TimeColumn, file_of: I64, *, is_complete: bool) -> bool:
     """Return whether any file is out of time order. Large files may be slightly out of order."""
     late = 0
     for file in np.unique(file_of):
@@ -166,7 +169,7 @@ def needs_sorting(times: Times, file_of: I64, *, is_complete: bool) -> bool:
     return late > (0 if is_complete else 0.01 * len(file_of))
 
 
-def _formats(column: Profile, *, is_certain: bool) -> list[str]:
+def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     numbers = column.numbers
     if numbers is None:
         has_dates = any(map(_DATE_START.match, column.values[:20]))
@@ -183,7 +186,7 @@ def _formats(column: Profile, *, is_certain: bool) -> list[str]:
     formats = [pattern, "auto"] if pattern and len(column.values[0]) > 8 else ["auto"]
     formats += [pattern] if pattern else []
     # Other names, such as response_time, may be those of durations.
-    is_date = is_stamp or column.has_word(vocabulary("date at")) or is_rising
+    is_date = is_stamp or column.has_word(word_set("date at")) or is_rising
     is_date |= {*column.words} <= _TIMES | _EVENTS
     if is_date and 32_000 < low <= high < min(55_000, low + 7_000):
         formats.append("excel")
@@ -192,7 +195,7 @@ def _formats(column: Profile, *, is_certain: bool) -> list[str]:
     return formats
 
 
-def _parsed(column: Column, form: str) -> I64:
+def _parse_times(column: Column, form: str) -> I64:
     rows = InputRows(pa.RecordBatch.from_arrays([column], names=["time"]), np.empty(0, np.int64))
     times = EventTimeSpec("time", form).extract(rows).copy()
     times[list(rows.rejections)] = -1

@@ -10,7 +10,7 @@ import pyarrow.types as pt
 
 from trilith.ingest.joiner.spec import POSITION
 from trilith.job.recipe.defaults import BY_EXAMPLE
-from trilith.tools.init.columns import Profile
+from trilith.tools.init.columns import ColumnProfile
 from trilith.tools.init.features import Feature
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ _WITHIN_ITEMS = 0.1
 _FEWEST_REPEATS = 20
 
 
-def exploring(draft: Draft, options: Options, places: int) -> Draft:
+def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
     """Return a closed loop with a label that shows `places` items. It is a bandit, unless a model was given."""
     assert draft.label is not None  # noqa: S101  # a recommender logs no impressions
     sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
@@ -31,8 +31,8 @@ def exploring(draft: Draft, options: Options, places: int) -> Draft:
     serve["impressions"] = serve["impressions"] | {"top": places}
     reasons["serve"] = "add random_share: 0.05 to measure the lift over random"
     reasons["serve.impressions"] = "log the shown items: `places` of a request, or else `top`"
-    features = _with_position(draft, notes)
-    item = next((feature for feature in features if _column(feature) == draft.item), None)
+    features = _add_position_feature(draft, notes)
+    item = next((feature for feature in features if _column_name(feature) == draft.item), None)
     is_binary = draft.label.is_binary
     if is_binary and options.model is None and item and item.entry["kind"] == "categorical":
         others = (
@@ -50,7 +50,7 @@ def exploring(draft: Draft, options: Options, places: int) -> Draft:
         reasons["bandit"] = "explore, and learn the best items for each context"
         expiring = replace(item, entry=item.entry | {"ttl": _ITEM_TTL})
         features = [
-            expiring if feature is item else _ordered(feature, draft, options)
+            expiring if feature is item else _as_numeric(feature, draft, options)
             for feature in features
         ]
     elif is_binary and sections["model"]["kind"] in BY_EXAMPLE:
@@ -62,7 +62,7 @@ def exploring(draft: Draft, options: Options, places: int) -> Draft:
 
 
 def request_body(draft: Draft) -> dict[str, Any]:
-    """Return the outline of a Predict request for a result of exploring()."""
+    """Return the outline of a Predict request for a result of add_exploration()."""
     serve, item = draft.sections["serve"], draft.item or "COLUMN"
     body = {
         "context": {"COLUMN": "VALUE"},
@@ -73,15 +73,15 @@ def request_body(draft: Draft) -> dict[str, Any]:
     return body if explores else body | {"explore": {"epsilon_greedy": {"epsilon": 0.05}}}
 
 
-def _column(feature: Feature) -> str:
+def _column_name(feature: Feature) -> str:
     return str(feature.entry.get("column", feature.entry["name"]))
 
 
-def _with_position(draft: Draft, notes: list[str]) -> list[Feature]:
+def _add_position_feature(draft: Draft, notes: list[str]) -> list[Feature]:
     """Return the features with the position that the server logs."""
     has_history = "stages" in draft.sections
-    for feature in (feature for feature in draft.features if _column(feature) == POSITION):
-        if Profile(POSITION, draft.sample.records[POSITION]).numbers is None:
+    for feature in (feature for feature in draft.features if _column_name(feature) == POSITION):
+        if ColumnProfile(POSITION, draft.sample.records[POSITION]).numbers is None:
             notes.append(f"{POSITION} holds no ranks; rename it to correct for position bias")
             return list(draft.features)
         if has_history and feature.entry.get("in_requests"):
@@ -92,16 +92,16 @@ def _with_position(draft: Draft, notes: list[str]) -> list[Feature]:
     )
     entry = {"name": POSITION, "kind": "categorical", "in_requests": 0}
     position = Feature(entry, "logged by the server; corrects for position bias")
-    return [*(feature for feature in kept if _column(feature) != POSITION), position]
+    return [*(feature for feature in kept if _column_name(feature) != POSITION), position]
 
 
-def _ordered(feature: Feature, draft: Draft, options: Options) -> Feature:
+def _as_numeric(feature: Feature, draft: Draft, options: Options) -> Feature:
     """Make a float column with few values numeric, because a bandit generalizes between nearby numbers."""
-    name, records = _column(feature), draft.sample.records
+    name, records = _column_name(feature), draft.sample.records
     is_plain = feature.entry == {"name": name, "kind": "categorical"} and name not in options.kinds
     if not is_plain or name not in records.schema.names or not pt.is_floating(records[name].type):
         return feature
-    column = Profile(name, records[name])
+    column = ColumnProfile(name, records[name])
     # pandas stores integer IDs as floats if some are missing.
     if column.is_id or not column.present.all():
         return feature
@@ -109,15 +109,17 @@ def _ordered(feature: Feature, draft: Draft, options: Options) -> Feature:
 
 
 def _describes_item(feature: Feature, draft: Draft) -> bool:
-    name, records = _column(feature), draft.sample.records
+    name, records = _column_name(feature), draft.sample.records
     if draft.label is not None and draft.label.explode:
         return name in draft.label.explode["columns"]
     if name not in records.schema.names or draft.item is None:
         return False
-    return describes(Profile(name, records[name]), Profile(draft.item, records[draft.item]))
+    return is_item_attribute(
+        ColumnProfile(name, records[name]), ColumnProfile(draft.item, records[draft.item])
+    )
 
 
-def describes(column: Profile, item: Profile) -> bool:
+def is_item_attribute(column: ColumnProfile, item: ColumnProfile) -> bool:
     """Return whether the records show that a column has about one value for each item."""
     values, items = column.codes, item.codes
     if column.is_typed_list:

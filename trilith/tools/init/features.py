@@ -9,26 +9,26 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import is_list, lists_of, plain
-from trilith.model.columns.numbers import numbers_of
-from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect, ranks, vocabulary
+from trilith.model.columns.arrow import as_lists, is_list, simplify
+from trilith.model.columns.numbers import parse_numbers
+from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect_size, rank_fractions, word_set
 from trilith.tools.init.event_time import DAY_US, HOUR_US
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64
-    from trilith.tools.init.columns import Profile
-    from trilith.tools.init.event_time import Times
+    from trilith.tools.init.columns import ColumnProfile
+    from trilith.tools.init.event_time import TimeColumn
 
 KINDS = ("categorical", "numeric", "multi_valued", "text")
-_QUANTITIES = vocabulary(
+_QUANTITIES = word_set(
     "count counts cnt num n total sum age price cost amount days minutes seconds hours ms duration length "
     "size distance score rate ratio views clicks visits quantity qty income balance weight height i"
 )
-_CATEGORIES = vocabulary(
+_CATEGORIES = word_set(
     "type category cat class group country region city device os app channel brand"
 )
 _LAST_OF_IDS = _CATEGORIES | {"num", "i"}
-_POSITIONS = vocabulary("position pos slot")
+_POSITIONS = word_set("position pos slot")
 # An integer column with at most this many values is treated as categorical.
 _FEW = 24
 # Ends the reason for a kind that the data does not decide.
@@ -43,21 +43,23 @@ class Feature:
     reason: str
 
 
-def typed_kind(column: Any) -> tuple[dict[str, Any], bool]:
+def kind_from_type(column: Any) -> tuple[dict[str, Any], bool]:
     """Return the kind that an Arrow column's type suggests, as an entry, and whether the type decides it."""
     kind = column.type
     if is_list(kind):
-        sizes = np.diff(lists_of(plain(column)).offsets)
+        sizes = np.diff(as_lists(simplify(column)).offsets)
         size = int(sizes.max(initial=1))
         if pt.is_floating(kind.value_type) and (sizes == size).sum() >= 0.9 * (sizes > 0).sum():
             return {"kind": "vector", "size": size}, True
         return {"kind": "multi_valued"}, True
     if pt.is_floating(kind) or pt.is_decimal(kind):
-        return {"kind": "numeric"}, bool(np.nan_to_num(np.modf(numbers_of(column).values)[0]).any())
+        return {"kind": "numeric"}, bool(
+            np.nan_to_num(np.modf(parse_numbers(column).values)[0]).any()
+        )
     return {"kind": "categorical"}, pt.is_dictionary(kind) or pt.is_nested(kind)
 
 
-def other_role(name: str) -> str | None:
+def exclusion_reason_by_name(name: str) -> str | None:
     """Return why a column's name rules it out as a default feature, or None."""
     if re.fullmatch(r"__index_level_\d+__|Unnamed: 0(\.\d+)?", name):
         return "it is the index that pandas stored"
@@ -66,7 +68,7 @@ def other_role(name: str) -> str | None:
     return None
 
 
-def why_useless(column: Profile, *, is_complete: bool) -> str | None:
+def uselessness_reason(column: ColumnProfile, *, is_complete: bool) -> str | None:
     """Return why a column cannot help a model, or None if it may. `is_complete` describes the sample."""
     if column.is_nested:
         return "it holds objects"
@@ -77,13 +79,13 @@ def why_useless(column: Profile, *, is_complete: bool) -> str | None:
         return "it is empty"
     if distinct == 1 and column.present.all():
         return "it is constant"
-    if role := other_role(column.name):
+    if role := exclusion_reason_by_name(column.name):
         return role
     # IDs that recur in a large file may hardly repeat in a sample of it.
     if (
         distinct < (0.95 if is_complete else 0.998) * count
         or count < 10
-        or column.is_named(USER_WORDS | ITEM_WORDS)
+        or column.has_name_in(USER_WORDS | ITEM_WORDS)
     ):
         return None
     numbers = column.numbers
@@ -96,11 +98,11 @@ def why_useless(column: Profile, *, is_complete: bool) -> str | None:
     return None
 
 
-def infer_feature(column: Profile, target: F64 | None, kind: str | None = None) -> Feature:
+def infer_feature(column: ColumnProfile, target: F64 | None, kind: str | None = None) -> Feature:
     """Return the feature for a column. `target` holds the labels, and `kind` overrides the inferred kind."""
     reason = "as given"
     if kind is None:
-        kind, reason = _kind(column, target)
+        kind, reason = _infer_kind(column, target)
     entry: dict[str, Any] = {"name": column.name, "kind": kind}
     if re.search(r"[{}@]", column.name) or len(column.name) > 100:
         entry |= {"name": "_".join(column.words)[:100] or "feature", "column": column.name}
@@ -112,13 +114,13 @@ def infer_feature(column: Profile, target: F64 | None, kind: str | None = None) 
         entry["size"] = max(map(len, column.lists))
     elif kind == "numeric" and numbers is not None and _is_skewed(numbers[~np.isnan(numbers)]):
         entry["transform"] = "signed_log1p"
-    elif kind == "categorical" and numbers is not None and column.is_named(_POSITIONS):
+    elif kind == "categorical" and numbers is not None and column.has_name_in(_POSITIONS):
         entry["in_requests"] = int(np.nanmin(numbers))
         reason = "a position; requests score all candidates at the top"
     return Feature(entry, reason)
 
 
-def list_item_feature(name: str, column: Profile, *, is_item: bool) -> Feature:
+def list_item_feature(name: str, column: ColumnProfile, *, is_item: bool) -> Feature:
     """Return the feature for a list that `explode` splits into one value for each example."""
     if is_item:
         return Feature({"name": name, "kind": "categorical"}, f"each item of {column.name}")
@@ -130,22 +132,22 @@ def list_item_feature(name: str, column: Profile, *, is_item: bool) -> Feature:
     return Feature(entry, "one value for each item")
 
 
-def clock_features(times: Times, target: F64 | None) -> list[Feature]:
+def time_of_week_features(times: TimeColumn, target: F64 | None) -> list[Feature]:
     """Return features for the hour and the weekday, if the label depends on them in the sample."""
     if target is None or not times.is_calendar:
         return []
     known = (times.us >= 0) & ~np.isnan(target)
     found = []
     for kind, step_us, period in (("hour_of_day", HOUR_US, 24), ("day_of_week", DAY_US, 7)):
-        explained, z = effect(times.us[known] // step_us % period, target[known])
+        explained, z = effect_size(times.us[known] // step_us % period, target[known])
         if times.span_us >= 2 * step_us * period and z > 5 and explained > 0.003:
             found.append(Feature({"name": kind, "kind": kind}, "the label varies with it"))
     return found
 
 
-def _kind(column: Profile, target: F64 | None) -> tuple[str, str]:
+def _infer_kind(column: ColumnProfile, target: F64 | None) -> tuple[str, str]:
     distinct = f"{len(column.values):,} values"
-    typed, is_decided = typed_kind(column.column)
+    typed, is_decided = kind_from_type(column.column)
     if column.is_list:
         sizes = {len(row) for row in column.lists if row}
         is_printed = len(sizes) == 1 and _has_fractions(column) and column.list_separator is None
@@ -167,14 +169,14 @@ def _kind(column: Profile, target: F64 | None) -> tuple[str, str]:
     is_quantity = column.has_word(_QUANTITIES) and column.words[-1] not in _LAST_OF_IDS
     if is_quantity and len(column.values) > 2:
         return "numeric", f"quantities {spread}"
-    if target is not None and _have_own_labels(numbers, target):
+    if target is not None and _values_beat_ranges(numbers, target):
         return "categorical", f"integers that behave like IDs, {distinct}"
-    if len(column.values) <= _FEW or column.has_word(_CATEGORIES) or _are_irregular(given):
+    if len(column.values) <= _FEW or column.has_word(_CATEGORIES) or _are_irregular_integers(given):
         return "categorical", distinct + (UNSURE if typed["kind"] == "numeric" else "")
     return "numeric", f"integers {spread}{UNSURE}"
 
 
-def _are_irregular(numbers: F64) -> bool:
+def _are_irregular_integers(numbers: F64) -> bool:
     """Return whether neighboring integers are far apart, or unrelated in their frequency."""
     values, counts = np.unique(numbers, return_counts=True)
     # For a smooth distribution, each term is chi-squared with a median of 0.45.
@@ -183,24 +185,24 @@ def _are_irregular(numbers: F64) -> bool:
     return bool(is_sparse or np.median(terms) > 2)
 
 
-def _have_own_labels(numbers: F64, target: F64) -> bool:
+def _values_beat_ranges(numbers: F64, target: F64) -> bool:
     """Return whether single integers explain the label far better than ranges of them do."""
     known = np.isfinite(numbers + target)
     values, codes = np.unique(numbers[known], return_inverse=True)
     if len(values) < 8:
         return False
-    bins = (ranks(numbers[known]) * np.clip(len(values) // 4, 3, 16)).astype(np.int64)
-    explained, z = effect(codes, target[known])
-    return z > 5 and explained > max(0.01, 2 * effect(bins, target[known])[0])
+    bins = (rank_fractions(numbers[known]) * np.clip(len(values) // 4, 3, 16)).astype(np.int64)
+    explained, z = effect_size(codes, target[known])
+    return z > 5 and explained > max(0.01, 2 * effect_size(bins, target[known])[0])
 
 
-def _has_fractions(column: Profile) -> bool:
+def _has_fractions(column: ColumnProfile) -> bool:
     values = [value for row in column.lists[:200] for value in row]
     is_numeric = all(re.fullmatch(r"-?[\d.]+(e[-+]?\d+)?", value) for value in values)
     return is_numeric and any("." in value for value in values)
 
 
-def _is_prose(column: Profile) -> bool:
+def _is_prose(column: ColumnProfile) -> bool:
     words = np.mean([len(value.split()) for value in column.values[:1_000]])
     return bool(words >= 3 and len(column.values) > 0.2 * column.present.sum())
 

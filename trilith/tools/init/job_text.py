@@ -12,14 +12,14 @@ from itertools import count, groupby
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.redaction import printable_url
+from trilith.base.redaction import redact_url
 from trilith.ingest.joiner.spec import ACTION, REQUEST, TIME
-from trilith.job.schema.document import without_variables
+from trilith.job.schema.document import escape_variables
 from trilith.serving.server.impressions import ITEM, POSITION, RESERVED
-from trilith.tools.init.drafter import LeftOut
+from trilith.tools.init.drafter import ExcludedColumn
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.exploration import request_body
-from trilith.tools.init.label import LABELS, is_outcome
+from trilith.tools.init.label import LABELS, has_outcome_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -54,19 +54,19 @@ _COMMENT_AT, _WIDTH = 48, 110
 
 def job_name(data: str, folder: Path, *, online: bool) -> str:
     """Derive a job name from the path of its data. The name has no store in `folder` yet."""
-    parts = [part.partition(".")[0] for part in PurePosixPath(printable_url(data)).parts]
+    parts = [part.partition(".")[0] for part in PurePosixPath(redact_url(data)).parts]
     words = (re.sub(r"[^A-Za-z0-9]+", "-", part).strip("-")[:60] for part in reversed(parts))
     stem = next(filter(None, words), "model") + ("-online" if online else "")
     names = (stem if number == 1 else f"{stem}-{number}" for number in count(1))
-    return next(name for name in names if not (folder / store_of(name)).exists())
+    return next(name for name in names if not (folder / store_path(name)).exists())
 
 
-def store_of(name: str) -> str:
+def store_path(name: str) -> str:
     """Return the path of a job's store, relative to the job file."""
     return f"runs/{name}/store"
 
 
-def placed(draft: Draft, data: str, folder: Path, name: str) -> Draft:
+def add_paths(draft: Draft, data: str, folder: Path, name: str) -> Draft:
     """Add the paths of the data and of the store, for a job file in `folder`."""
     path = data
     if "://" not in data and not Path(data).is_absolute():
@@ -77,33 +77,33 @@ def placed(draft: Draft, data: str, folder: Path, name: str) -> Draft:
     source = draft.sections["source"]
     sections = draft.sections | {
         "source": {"format": source["format"], "path": path} | source,
-        "store": {"url": store_of(name)},
+        "store": {"url": store_path(name)},
     }
     reason = "checkpoints; a later run resumes from them"
     return replace(draft, sections=sections, reasons=draft.reasons | {"store": reason})
 
 
-def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
+def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
     """Turn a placed draft into a job that serves, joins feedback within `window`, and trains on it.
 
     The job starts from the data if that has the columns of the joined examples and a calendar time.
     A recommender becomes a feed.
     """
     if draft.label is None:
-        return _online_recommender(draft, name, window, now_us)
+        return _make_online_recommender(draft, name, window, now_us)
     sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
     features, left_out = [], list(draft.left_out)
     for feature in draft.features:
         column = feature.entry.get("column", feature.entry["name"])
         if column in RESERVED or (column == ITEM != draft.item):
-            left_out.append(LeftOut(column, "the impression log reserves this name"))
+            left_out.append(ExcludedColumn(column, "the impression log reserves this name"))
         else:
             features.append(feature)
     if not features:
         raise InitError("the impression log reserves the names of all features; rename the columns")
     label, joined, explanation = _joined_label(draft.label, window)
     # Feedback without an action is a click.
-    is_click = "value" not in joined and is_outcome(draft.label.column, LABELS | _CLICKS)
+    is_click = "value" not in joined and has_outcome_name(draft.label.column, LABELS | _CLICKS)
     joined = {"action": "click" if is_click else label["column"], **joined}
     join: dict[str, Any] = {"labels": {label["column"]: joined}}
     train = {key: value for key, value in sections.get("train", {}).items() if key != "metrics"}
@@ -146,13 +146,13 @@ def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
     )
 
 
-def _online_recommender(draft: Draft, name: str, window: str, now_us: int) -> Draft:
+def _make_online_recommender(draft: Draft, name: str, window: str, now_us: int) -> Draft:
     sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
     if draft.is_catalog:
         sections["stages"] = {
             "history": sections["source"],
             "catalog": True,
-            "until": _date(now_us),
+            "until": _format_date(now_us),
         }
         sections["event_time"] = {"column": TIME, "unit": "us"}
         reasons |= {"stages": "start with these items", "event_time": "when each event arrives"}
@@ -171,7 +171,7 @@ def _online_recommender(draft: Draft, name: str, window: str, now_us: int) -> Dr
         "events": {"path": events, "listen": _EVENTS_ADDRESS},
     }
     reasons |= {"source": "the events that you send", "events": "accept and store events"}
-    if not (taken := _reserved_by_feeds(draft)):
+    if not (taken := _feed_reserved_columns(draft)):
         sections |= {
             "source": {"format": "log", "path": f"{events}/examples"},
             "label": {"column": _CLICK},
@@ -206,10 +206,10 @@ def _online_recommender(draft: Draft, name: str, window: str, now_us: int) -> Dr
     return replace(draft, sections=sections, reasons=reasons, features=features, notes=notes)
 
 
-def _reserved_by_feeds(draft: Draft) -> list[str]:
+def _feed_reserved_columns(draft: Draft) -> list[str]:
     """Return the columns that a feed would misread, in the data or in events that look like the data."""
     event, time = draft.sections["model"].get("event"), draft.sections.get("event_time", {})
-    used = {*_columns(draft).values(), event, time.get("column")} - {TIME}
+    used = {*_feature_columns(draft).values(), event, time.get("column")} - {TIME}
     logged = {*RESERVED, ITEM} - {draft.item}
     # These columns mark a record as an impression or as feedback, even if no feature reads them.
     marks = {_CLICK, POSITION, REQUEST, ACTION} - {event}
@@ -218,14 +218,14 @@ def _reserved_by_feeds(draft: Draft) -> list[str]:
     return sorted((logged & used) | (marks & {*draft.sample.records.schema.names}))
 
 
-def _columns(draft: Draft) -> dict[str, str]:
+def _feature_columns(draft: Draft) -> dict[str, str]:
     return {
         feature.entry["name"]: feature.entry.get("column", feature.entry["name"])
         for feature in draft.features
     }
 
 
-def _date(time_us: int) -> str:
+def _format_date(time_us: int) -> str:
     return datetime.fromtimestamp(time_us // _SECOND_US, UTC).isoformat()
 
 
@@ -235,7 +235,7 @@ def _add_history(
     assert draft.newest_us is not None  # noqa: S101  # callers check it
     # The history ends before `until`, so the default would skip the events at its newest time.
     until_us = min(now_us, draft.newest_us + _SECOND_US) if draft.sample.is_complete else now_us
-    sections["stages"] = {"history": sections["source"], "until": _date(until_us)}
+    sections["stages"] = {"history": sections["source"], "until": _format_date(until_us)}
     if draft.newest_us >= now_us:
         notes.append("some records are dated in the future, and will be skipped")
     reasons["stages"] = "train on the data first"
@@ -258,12 +258,12 @@ def _joined_label(given: Label, window: str) -> tuple[dict[str, Any], dict[str, 
     return label, {"window": window}, waits
 
 
-def examples(draft: Draft) -> list[tuple[str, str, str]]:
+def example_commands(draft: Draft) -> list[tuple[str, str, str]]:
     """Return the calls to a job that serves, each as a keyword, a description and a command."""
     if "events" not in draft.sections:
         return []
 
-    def curl(path: str, body: Mapping[str, Any]) -> str:
+    def curl_command(path: str, body: Mapping[str, Any]) -> str:
         return (
             f"curl {draft.sections['serve']['http']}/v1/{path} -d {shlex.quote(json.dumps(body))}"
         )
@@ -274,42 +274,46 @@ def examples(draft: Draft) -> list[tuple[str, str, str]]:
         body = {REQUEST: "REQUEST_ID", ITEM: item, ACTION: joined["action"]}
         body |= {"value": 5} if "value" in joined else {}
         return [
-            ("request", "Request a slate", curl("predict", request_body(draft))),
-            ("feedback", "Send feedback", curl("feedback", body)),
+            ("request", "Request a slate", curl_command("predict", request_body(draft))),
+            ("feedback", "Send feedback", curl_command("feedback", body)),
         ]
-    model, columns, stream = draft.sections["model"], _columns(draft), f"events/{_STREAM}"
+    model, columns, stream = draft.sections["model"], _feature_columns(draft), f"events/{_STREAM}"
     user, new = {columns[model["user"]]: "USER"}, {columns[model["item"]]: "ITEM"}
     event = user | new
     if "event" in model:
         event[model["event"]] = max(model["weights"], key=model["weights"].get)
     if "join" in draft.sections:
         return [
-            ("request", "Request a slate", curl("recommend", {"context": user, "k": 10})),
-            ("click", "Send a click", curl("feedback", {REQUEST: "REQUEST_ID", ITEM: "ITEM"})),
-            ("new item", "Add an item", curl(stream, new)),
-            ("event", "Send an event from outside the feed", curl(stream, event)),
+            ("request", "Request a slate", curl_command("recommend", {"context": user, "k": 10})),
+            (
+                "click",
+                "Send a click",
+                curl_command("feedback", {REQUEST: "REQUEST_ID", ITEM: "ITEM"}),
+            ),
+            ("new item", "Add an item", curl_command(stream, new)),
+            ("event", "Send an event from outside the feed", curl_command(stream, event)),
         ]
     if (time := draft.sections.get("event_time")) is None:
-        return [("events", "Send an event", curl(stream, event))]
+        return [("events", "Send an event", curl_command(stream, event))]
     form = time.get("format") or _DATE_FORMATS.get(time.get("unit", "auto"))
     now = f"'\"$(date -u {shlex.quote('+' + form)})\"'" if form else "TIME"
-    command = curl(stream, event | {time["column"]: "@NOW@"}).replace("@NOW@", now)
+    command = curl_command(stream, event | {time["column"]: "@NOW@"}).replace("@NOW@", now)
     return [("events", "Send an event", command)]
 
 
-def job_text(draft: Draft, name: str, file: str) -> str:
+def render_job_file(draft: Draft, name: str, file: str) -> str:
     """Return the job file of a placed draft. `file` is its name, for the first comment."""
     command = "serve" if "events" in draft.sections else "train"
     lines = [
         f"# Written by `trilith init`. Check the guesses, then run: trilith {command} {_one_line(file)}"
     ]
-    for keyword, description, call in examples(draft):
+    for keyword, description, call in example_commands(draft):
         lines.append(f"# {description}: {_one_line(call)}")
         if keyword == "request" and draft.label is not None:
             lines.append(
                 "# Set `places` to the number of items that you show, and show the response's `choices` in order."
             )
-    lines.append(f"job: {_yaml(name)}")
+    lines.append(f"job: {_to_yaml(name)}")
     for group in _ORDER:
         own: list[str] = []
         for key in group:
@@ -321,15 +325,15 @@ def job_text(draft: Draft, name: str, file: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-def feature_runs(features: Sequence[Feature]) -> Iterator[tuple[dict[str, Any], str]]:
+def group_numbered_features(features: Sequence[Feature]) -> Iterator[tuple[dict[str, Any], str]]:
     """Yield each feature's entry and reason. Alike features such as C1 to C26 become one entry."""
 
-    def pattern(numbered: tuple[int, Feature]) -> object:
+    def run_key(numbered: tuple[int, Feature]) -> object:
         at, feature = numbered
         found = _NUMBERED.fullmatch(feature.entry["name"])
         return at if found is None else (found[1], int(found[2]) - at, feature.entry | {"name": ""})
 
-    for _, group in groupby(enumerate(features), pattern):
+    for _, group in groupby(enumerate(features), run_key):
         run = [feature for _, feature in group]
         if len(run) < 3:
             yield from ((feature.entry, feature.reason) for feature in run)
@@ -351,10 +355,10 @@ def left_out_lines(draft: Draft) -> list[str]:
 
 
 def _feature_lines(draft: Draft) -> list[str]:
-    runs = feature_runs(draft.features)
+    runs = group_numbered_features(draft.features)
     return [
         "features:",
-        *(_commented(f"  - {_yaml(entry)}", reason) for entry, reason in runs),
+        *(_append_comment(f"  - {_to_yaml(entry)}", reason) for entry, reason in runs),
         *(f"  # Left out {_one_line(line)}" for line in left_out_lines(draft)),
     ]
 
@@ -367,20 +371,23 @@ def _section_lines(key: str, value: Any, reasons: Mapping[str, str], indent: str
         for name, reason in reasons.items()
         if name.startswith(f"{key}.")
     }
-    line = f"{indent}{key}: {_yaml(value)}"
+    line = f"{indent}{key}: {_to_yaml(value)}"
     is_short = len(line) <= _COMMENT_AT or len(line) + len(reason or "") < _WIDTH
     if key == "of" and not is_short:
-        rows = (_yaml(value[at : at + 3])[1:-1] for at in range(0, len(value), 3))
+        rows = (_to_yaml(value[at : at + 3])[1:-1] for at in range(0, len(value), 3))
         return [f"{indent}of: [", *(f"{indent}  {row}," for row in rows), f"{indent}  ]"]
     if (is_short and not own) or not isinstance(value, dict):
-        return [_commented(line, reason)]
+        return [_append_comment(line, reason)]
     inner = (
-        _section_lines(_string(name), item, own, f"{indent}  ") for name, item in value.items()
+        _section_lines(_yaml_string(name), item, own, f"{indent}  ") for name, item in value.items()
     )
-    return [_commented(f"{indent}{key}:", reason), *(line for lines in inner for line in lines)]
+    return [
+        _append_comment(f"{indent}{key}:", reason),
+        *(line for lines in inner for line in lines),
+    ]
 
 
-def _commented(line: str, reason: str | None) -> str:
+def _append_comment(line: str, reason: str | None) -> str:
     return line if reason is None else f"{line:{_COMMENT_AT}}  # {_one_line(reason)}"
 
 
@@ -388,18 +395,20 @@ def _one_line(text: str) -> str:
     return "".join(char if char.isprintable() else " " for char in text)
 
 
-def _yaml(value: Any) -> str:
+def _to_yaml(value: Any) -> str:
     """Format a value in YAML's flow style."""
     if isinstance(value, dict):
         return (
-            "{" + ", ".join(f"{_string(key)}: {_yaml(item)}" for key, item in value.items()) + "}"
+            "{"
+            + ", ".join(f"{_yaml_string(key)}: {_to_yaml(item)}" for key, item in value.items())
+            + "}"
         )
     if isinstance(value, list):
-        return "[" + ", ".join(map(_yaml, value)) + "]"
-    return _string(without_variables(value)) if isinstance(value, str) else json.dumps(value)
+        return "[" + ", ".join(map(_to_yaml, value)) + "]"
+    return _yaml_string(escape_variables(value)) if isinstance(value, str) else json.dumps(value)
 
 
-def _string(value: str) -> str:
+def _yaml_string(value: str) -> str:
     if _PLAIN.fullmatch(value) and value.lower() not in _KEYWORDS:
         return value
     if value.isprintable():

@@ -9,27 +9,27 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.labeling.labels import binary_labels
-from trilith.tools.init.columns import find_column, vocabulary
+from trilith.tools.init.columns import find_column, word_set
 from trilith.tools.init.errors import InitError, NoLabelError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F64
-    from trilith.tools.init.columns import Profile
+    from trilith.tools.init.columns import ColumnProfile
 
-LABELS = vocabulary("label labels target y outcome reward class")
-ACTIONS = vocabulary(
+LABELS = word_set("label labels target y outcome reward class")
+ACTIONS = word_set(
     "click clicked clk isclick like liked purchase purchased bought buy converted conversion attributed "
     "ordered booked watched installed churn churned engaged"
 )
-RATINGS = vocabulary("rating ratings stars overall")
-_PREFIXES = vocabulary("is has was did flag ids id item items article articles")
-_POSITIVE = ACTIONS | vocabulary(
+RATINGS = word_set("rating ratings stars overall")
+_PREFIXES = word_set("is has was did flag ids id item items article articles")
+_POSITIVE = ACTIONS | word_set(
     "yes y true t 1 on positive pos good up success won accepted cart addtocart add_to_cart transaction "
     "order fav install ja oui si"
 )
-NEGATIVE = vocabulary(
+NEGATIVE = word_set(
     "no n false f 0 off negative neg bad down failure lost rejected none view viewed pv impression shown "
     "skip skipped ignored dislike disliked nein non"
 )
@@ -47,7 +47,7 @@ class Label:
     explode: The job's `explode` section, if records are slates.
     """
 
-    column: Profile
+    column: ColumnProfile
     reason: str
     section: dict[str, Any] | None
     target: F64 | None = None
@@ -58,7 +58,9 @@ class Label:
         return (self.section or {}).get("loss") in (None, "logistic")
 
 
-def label_column(columns: Mapping[str, Profile], name: str | None, *, are_named: bool) -> Profile:
+def find_label_column(
+    columns: Mapping[str, ColumnProfile], name: str | None, *, are_named: bool
+) -> ColumnProfile:
     """Return the column that `name` means, or the obvious label. Raises InitError or NoLabelError.
 
     are_named: Whether the column names come from the data or the user.
@@ -77,7 +79,9 @@ def label_column(columns: Mapping[str, Profile], name: str | None, *, are_named:
                 raise
     for words in (LABELS, ACTIONS, RATINGS):
         found = [
-            column for column in everything if is_outcome(column, words) and len(column.values) != 1
+            column
+            for column in everything
+            if has_outcome_name(column, words) and len(column.values) != 1
         ]
         if len(found) == 1:
             return found[0]
@@ -102,17 +106,20 @@ def label_column(columns: Mapping[str, Profile], name: str | None, *, are_named:
     )
 
 
-def is_outcome(column: Profile, words: frozenset[str]) -> bool:
+def has_outcome_name(column: ColumnProfile, words: frozenset[str]) -> bool:
     """Return whether a column's name is one of `words`, apart from an affix as in is_click."""
     own = [word for word in column.words if word not in _PREFIXES]
     return len(own) == 1 and own[0] in words
 
 
 def infer_label(
-    column: Profile, others: Sequence[Profile], positive_if: str | None, loss: str | None
+    column: ColumnProfile,
+    others: Sequence[ColumnProfile],
+    positive_if: str | None,
+    loss: str | None,
 ) -> Label:
     """Infer the label's rule or loss, unless they are given. Raises InitError or FeatureError."""
-    if positive_if is None and loss is None and (slates := _slates(column, others)):
+    if positive_if is None and loss is None and (slates := _infer_slate_label(column, others)):
         return slates
     if positive_if is not None and loss not in (None, "logistic"):
         raise InitError(f"--positive-if makes a binary label, so leave out --loss {loss}")
@@ -120,7 +127,7 @@ def infer_label(
         raise InitError(f"the label {column.name} has no single values; give another --label")
     reason = "as given"
     if positive_if is None and loss in (None, "logistic"):
-        positive_if, guessed, reason = _rule(column)
+        positive_if, guessed, reason = _infer_rule(column)
         if loss is not None and guessed is not None:
             raise InitError(
                 f"{column.name} is not binary; give a rule such as --positive-if '> 10'"
@@ -140,11 +147,11 @@ def infer_label(
     return Label(column, f"{reason}; {np.nanmean(target):.1%} positive", section, target)
 
 
-def _is_flag(column: Profile) -> bool:
+def _is_flag(column: ColumnProfile) -> bool:
     return all(value.strip().lower() in {"-1", *NEGATIVE, *_POSITIVE} for value in column.values)
 
 
-def _rule(column: Profile) -> tuple[str | None, str | None, str]:
+def _infer_rule(column: ColumnProfile) -> tuple[str | None, str | None, str]:
     """Return the label's `positive_if` and `loss`, and the reason for them."""
     numbers, empty = column.numbers, 1 - column.present.mean()
     if column.is_id and len(column.values) > _MOST_CLASSES:
@@ -180,7 +187,7 @@ def _rule(column: Profile) -> tuple[str | None, str | None, str]:
     return None, "squared", "a number, which the model predicts"
 
 
-def _string_rule(column: Profile) -> str:
+def _string_rule(column: ColumnProfile) -> str:
     plain = {value.strip(): value.strip().lower() for value in column.values}
     positive = [value for value, low in plain.items() if low in _POSITIVE]
     negative = [value for value, low in plain.items() if low in NEGATIVE or _NEGATED.match(low)]
@@ -204,12 +211,12 @@ def _string_rule(column: Profile) -> str:
     return f"== {quoted[0]}" if len(quoted) == 1 else f"in [{', '.join(quoted)}]"
 
 
-def _is_mostly(column: Profile, values: Sequence[str]) -> bool:
+def _is_mostly(column: ColumnProfile, values: Sequence[str]) -> bool:
     is_among = [value.strip() in values for value in column.values]
     return bool(column.counts[is_among].sum() >= 0.98 * column.counts.sum())
 
 
-def _slates(column: Profile, others: Sequence[Profile]) -> Label | None:
+def _infer_slate_label(column: ColumnProfile, others: Sequence[ColumnProfile]) -> Label | None:
     """Return the label of a log that lists the items shown in each record, or None for any other log."""
     own = column.lists
     flat = [item for items in own for item in items]
@@ -220,20 +227,20 @@ def _slates(column: Profile, others: Sequence[Profile]) -> Label | None:
     ]
     is_flags = {value.lower() for value in flat} <= {"0", "1", "-1", "true", "false"}
     if _has_labeled_items(column):
-        explode = _explode(column, lists) | {"label_after": flat[0][-2]}
+        explode = _explode_section(column, lists) | {"label_after": flat[0][-2]}
         return Label(column, "each item ends with its label", section=None, explode=explode)
     for shown in sorted(
         lists, key=lambda column: -len({item for row in column.lists for item in row})
     ):
         pairs = list(zip(own, shown.lists, strict=True))
         if is_flags and column.is_list and _are_aligned(column, shown):
-            explode = _explode(shown, lists)
+            explode = _explode_section(shown, lists)
             explode["columns"][column.name] = column.name
             reason = f"a label for each item of {shown.name}"
             return Label(column, reason, {"column": column.name}, explode=explode)
         among = sum(item in items for clicked, items in pairs for item in clicked)
         if not is_flags and flat and among >= 0.9 * len(flat):
-            explode = _explode(shown, lists) | {"positive_in": column.name}
+            explode = _explode_section(shown, lists) | {"positive_in": column.name}
             return Label(column, f"the positives among {shown.name}", section=None, explode=explode)
     if column.is_typed_list and max(map(len, own)) > 1:
         raise InitError(
@@ -243,18 +250,18 @@ def _slates(column: Profile, others: Sequence[Profile]) -> Label | None:
     return None
 
 
-def _has_labeled_items(column: Profile) -> bool:
+def _has_labeled_items(column: ColumnProfile) -> bool:
     """Return whether a column lists items with their labels, as in "N12-0 N7-1"."""
     flat = [item for items in column.lists for item in items] if column.is_list else []
     return bool(flat) and all(map(_LABELED_ITEM.fullmatch, flat))
 
 
-def _are_aligned(first: Profile, other: Profile) -> bool:
+def _are_aligned(first: ColumnProfile, other: ColumnProfile) -> bool:
     same = [len(a) == len(b) for a, b in zip(first.lists, other.lists, strict=True)]
     return sum(same) >= 0.98 * len(same)
 
 
-def _explode(shown: Profile, lists: Sequence[Profile]) -> dict[str, Any]:
+def _explode_section(shown: ColumnProfile, lists: Sequence[ColumnProfile]) -> dict[str, Any]:
     """Return an `explode` section for the shown items and the lists that describe them."""
     taken = {column.name for column in lists}
     columns = {"item" if "item" not in taken else shown.name: shown.name}
@@ -267,5 +274,5 @@ def _explode(shown: Profile, lists: Sequence[Profile]) -> dict[str, Any]:
             and column.list_separator == shown.list_separator
             and _are_aligned(column, shown)
         }
-    separator = shown.list_separator or ("," if shown.is_printed_list else None)
+    separator = shown.list_separator or ("," if shown.is_stringified_list else None)
     return {"columns": columns} | ({} if separator is None else {"separator": separator})

@@ -14,8 +14,8 @@ import numpy as np
 import pyarrow.types as pt
 
 from trilith.job.recipe.intercept import INTERCEPT
-from trilith.model.columns.arrow import plain
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.arrow import simplify
+from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.features.pair_counts import MOST_PAIRS
 
@@ -52,23 +52,23 @@ def select_pairs(
         name, column = entry["name"], column_of(entry.get("column") or entry["name"])
         if column is None or pt.is_nested(column.type):
             continue
-        column = plain(column.take(rows))
+        column = simplify(column.take(rows))
         if entry["kind"] == "categorical":
             groups[name] = column.dictionary_encode("encode").indices.to_numpy().astype(np.int64)
             continue
-        numbers = numbers_of(column).values
-        edges = entry.get("boundaries") or _boundaries(numbers)
+        numbers = parse_numbers(column).values
+        edges = entry.get("boundaries") or _bucket_boundaries(numbers)
         groups[name] = np.searchsorted([*edges, np.inf], numbers, "right")  # NaN is last
         if entry["kind"] == "numeric" and edges and "${" not in name:  # keys cannot escape this
             boundaries[name] = edges
     if all_fit:
         return {"boundaries": boundaries} if boundaries else "auto"
-    pairs = _best_pairs([entry["name"] for entry in entries], groups, _ranks(labels[rows]))
+    pairs = _best_pairs([entry["name"] for entry in entries], groups, _rank_labels(labels[rows]))
     boundaries = {name: boundaries[name] for pair in pairs for name in pair if name in boundaries}
     return {"of": [*map(list, pairs)], **({"boundaries": boundaries} if boundaries else {})}
 
 
-def _ranks(labels: F64) -> F64:
+def _rank_labels(labels: F64) -> F64:
     """Return numeric labels as their ranks, so that no outlier decides. Binary labels stay as they are."""
     ordered = np.sort(labels[np.isfinite(labels)])
     if np.isin(ordered, (0, 1)).all():
@@ -77,7 +77,7 @@ def _ranks(labels: F64) -> F64:
     return np.where(np.isfinite(labels), ranks / (2 * len(ordered)), np.nan)
 
 
-def _boundaries(numbers: F64) -> list[float]:
+def _bucket_boundaries(numbers: F64) -> list[float]:
     """Return rounded quantiles. A very frequent value, such as 0, counts as the rows of one bucket."""
     values, counts = np.unique(numbers[np.abs(numbers) < LARGEST_INPUT], return_counts=True)
     starts = np.arange(len(values))
@@ -96,28 +96,33 @@ def _boundaries(numbers: F64) -> list[float]:
 def _best_pairs(names: list[str], groups: dict[str, I64], labels: F64) -> list[tuple[str, str]]:
     """Return the pairs with the highest gains, followed by pairs of the most promising features."""
     residuals = np.nan_to_num(labels - np.nansum(labels) / max(np.isfinite(labels).sum(), 1))
-    promise = {name: (_gain(codes, residuals), _entropy(codes)) for name, codes in groups.items()}
+    promise = {
+        name: (_error_reduction(codes, residuals), _entropy(codes))
+        for name, codes in groups.items()
+    }
     ranked = sorted(groups, key=promise.__getitem__, reverse=True)[:_MOST_FEATURES]
     for name in 3 * [name for name in ranked if promise[name][0]]:  # backfit an additive model
-        residuals = _without_means(groups[name], residuals)
+        residuals = _subtract_group_means(groups[name], residuals)
 
-    def crossed(pair: tuple[str, str]) -> I64:
+    def cross_groups(pair: tuple[str, str]) -> I64:
         first, second = groups[pair[0]], groups[pair[1]]
         keys: I64 = first * (second.max() + 1) + second
         return keys if keys.max() < len(keys) else np.unique(keys, return_inverse=True)[1]
 
-    gains = {pair: _gain(crossed(pair), residuals) for pair in combinations(ranked, 2)}
+    gains = {
+        pair: _error_reduction(cross_groups(pair), residuals) for pair in combinations(ranked, 2)
+    }
     chosen: list[tuple[str, str]] = []
     # Each choice lowers the gains of similar pairs, so the best gain is measured again before it is trusted.
     while any(gains.values()) and len(chosen) < MOST_PAIRS:
         best = max(gains, key=gains.__getitem__)
-        gains[best] = _gain(crossed(best), residuals)
+        gains[best] = _error_reduction(cross_groups(best), residuals)
         if gains[best] == max(gains.values()) > 0:
             chosen.append(best)
-            residuals, gains[best] = _without_means(crossed(best), residuals), 0
+            residuals, gains[best] = _subtract_group_means(cross_groups(best), residuals), 0
 
     def are_copies(first: str, second: str) -> bool:
-        joint = _entropy(crossed((first, second)))
+        joint = _entropy(cross_groups((first, second)))
         return all(abs(promise[name][1] - joint) < 0.1 * joint for name in (first, second))
 
     # Most sparse pairs show their gain only in more rows. The sample lacks some features, such as the hour.
@@ -130,7 +135,7 @@ def _best_pairs(names: list[str], groups: dict[str, I64], labels: F64) -> list[t
     return chosen[:MOST_PAIRS]
 
 
-def _gain(groups: I64, residuals: F64) -> float:
+def _error_reduction(groups: I64, residuals: F64) -> float:
     """Return the drop in squared error from leave-one-out group means, or 0 if chance may explain it."""
     squared = residuals**2
     counts, sums, squares = (np.bincount(groups, weights) for weights in (None, residuals, squared))
@@ -147,7 +152,7 @@ def _gain(groups: I64, residuals: F64) -> float:
     return float(covariance**2 / (weights**2 @ ((counts - 2) * sums**2 + squares)))
 
 
-def _without_means(groups: I64, residuals: F64) -> F64:
+def _subtract_group_means(groups: I64, residuals: F64) -> F64:
     means = np.bincount(groups, residuals) / (np.bincount(groups) + _PRIOR_ROWS)
     return residuals - means[groups]
 

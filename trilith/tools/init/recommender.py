@@ -15,52 +15,52 @@ from trilith.tools.init.columns import (
     ID_WORDS,
     ITEM_WORDS,
     USER_WORDS,
-    Profile,
-    effect,
+    ColumnProfile,
+    effect_size,
     find_column,
-    ranks,
-    vocabulary,
+    rank_fractions,
+    word_set,
 )
-from trilith.tools.init.drafter import RECOMMENDER, Drafter, LeftOut
+from trilith.tools.init.drafter import RECOMMENDER, Drafter, ExcludedColumn
 from trilith.tools.init.errors import InitError, NoIdsError
 from trilith.tools.init.event_time import DAY_US
-from trilith.tools.init.features import Feature, infer_feature, why_useless
+from trilith.tools.init.features import Feature, infer_feature, uselessness_reason
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from trilith.base.arrays import Bool
     from trilith.tools.init.drafter import Draft
-    from trilith.tools.init.event_time import Times
+    from trilith.tools.init.event_time import TimeColumn
 
 # The words that name each role, from the most to the least certain.
 _ROLES = {
     "user": (
-        USER_WORDS | vocabulary("customerid cust buyer listener player subscriber student person"),
-        vocabulary("profile household email cookie anonymous distinct"),
-        vocabulary("session sessionid sid visit basket cart order invoice transaction playlist"),
+        USER_WORDS | word_set("customerid cust buyer listener player subscriber student person"),
+        word_set("profile household email cookie anonymous distinct"),
+        word_set("session sessionid sid visit basket cart order invoice transaction playlist"),
     ),
     "item": (
-        ITEM_WORDS | vocabulary("productid stock isbn game episode story course job business"),
-        vocabulary("artist album app hotel venue restaurant place page url document doc title"),
+        ITEM_WORDS | word_set("productid stock isbn game episode story course job business"),
+        word_set("artist album app hotel venue restaurant place page url document doc title"),
     ),
 }
-_GUEST_WORDS = vocabulary("anonymous anonymousid anon guest cookie pseudo visitor")
-_ID_ENDINGS = ID_WORDS | vocabulary("no nr number idx")
-_NAME_ENDINGS = vocabulary("name title description url session")
-_EVENT_WORDS = vocabulary("event action behavior behaviour interaction activity")
+_GUEST_WORDS = word_set("anonymous anonymousid anon guest cookie pseudo visitor")
+_ID_ENDINGS = ID_WORDS | word_set("no nr number idx")
+_NAME_ENDINGS = word_set("name title description url session")
+_EVENT_WORDS = word_set("event action behavior behaviour interaction activity")
 # The first group with a word of an event type gives its weight. Words also match with the endings of _ENDING.
 _WEIGHTS = (
-    (0, vocabulary("remove delete undo unlike skip return refund cancel cancellation fail")),
-    (-1, vocabulary("dislike hide hidden downvote thumbsdown notinterested")),
-    (0, vocabulary("not impression shown update catalog")),
-    (1, vocabulary("view pageview pv click detail open play read watch")),
-    (3, vocabulary("cart addtocart added basket wishlist fav favorite like save share checkout")),
-    (5, vocabulary("purchase buy bought order transaction booking download")),
+    (0, word_set("remove delete undo unlike skip return refund cancel cancellation fail")),
+    (-1, word_set("dislike hide hidden downvote thumbsdown notinterested")),
+    (0, word_set("not impression shown update catalog")),
+    (1, word_set("view pageview pv click detail open play read watch")),
+    (3, word_set("cart addtocart added basket wishlist fav favorite like save share checkout")),
+    (5, word_set("purchase buy bought order transaction booking download")),
 )
 _ENDING = "(s|d|[lp]?ed)?"
 # The words that do not change the meaning of a purchase, unlike those in "order declined" or "cart abandoned".
-_NEUTRAL = ITEM_WORDS | _EVENT_WORDS | vocabulary("add to begin start complete place create paid")
+_NEUTRAL = ITEM_WORDS | _EVENT_WORDS | word_set("add to begin start complete place create paid")
 _TIME_OF_DAY = re.compile(r"\s*\d\d?:\d\d(:[\d.]+)?\s*([AaPp][Mm])?")
 _MOST_TYPES = 200
 # Users come back to items if at least this share of events is a return.
@@ -72,39 +72,39 @@ _DISTINCT = 0.95
 class RecommenderDrafter(Drafter):
     """Drafts a job of the model kind `recommender`."""
 
-    def draft(self, *, are_named: bool) -> Draft:
+    def build_draft(self, *, are_named: bool) -> Draft:
         """Return the draft. Raises NoIdsError or InitError. `are_named` is false for columns such as c1."""
         if self._options.wants_label:
             raise InitError(
                 "a recommender has no label: leave out either --label, --positive-if, --loss and other "
                 "kinds of --model, or --model recommender, --user, --guest, --event, --weight and --repeats"
             )
-        if self._options.online and (listed := self.listed_item()) is not None:
-            return self._from_items(listed)
-        user, item = self._ids(are_named=are_named)
+        if self._options.online and (listed := self.item_list_column()) is not None:
+            return self._draft_from_catalog(listed)
+        user, item = self._find_user_and_item(are_named=are_named)
         self._times = {
             k: times for k, times in self._times.items() if times.column not in (user, item)
         }
-        time = self._event_time()
+        time = self._select_event_time()
         if time is None:
             self._sections["event_time"] = {"records_per_s": 1}
             self._reasons["event_time"] = "none; records are read in file order, a second apart"
         features = [_id_feature(user, "user"), _id_feature(item, "item")]
         model: dict[str, Any] = {"kind": RECOMMENDER}
         model |= {"user": features[0].entry["name"], "item": features[1].entry["name"]}
-        model["repeats"] = self._repeats(user, item, time)
+        model["repeats"] = self._infer_repeats(user, item, time)
         used = [user, item, *([] if time is None else [time.column])]
         has_id = user.present
-        if (guest := self._guest(user, used)) is not None:
+        if (guest := self._find_guest_column(user, used)) is not None:
             features.append(_id_feature(guest, "guest"))
             model["guest"], has_id = features[-1].entry["name"], has_id | guest.present
             used.append(guest)
         if (event := self._event_column(used)) is not None:
-            model |= {"event": event.name, "weights": self._weights(event, user)}
+            model |= {"event": event.name, "weights": self._infer_event_weights(event, user)}
             used.append(event)
-        features += self._attributes(has_id, item, model["item"], used)
-        self._note_doubts(time, used)
-        self._tolerate(1 - item.present.mean(), "item")
+        features += self._infer_attributes(has_id, item, model["item"], used)
+        self._add_caveats(time, used)
+        self._allow_unusable_share(1 - item.present.mean(), "item")
         if (anonymous := 1 - has_id.mean()) > 0.01:
             self._notes.append(
                 f"{anonymous:.0%} of records have no {user.name}, and only update the item's "
@@ -113,25 +113,25 @@ class RecommenderDrafter(Drafter):
         self._sections["model"] = model
         is_given = self._options.wants_recommender
         self._reasons["model"] = "as given" if is_given else "the log has no label"
-        return self._drafted(time, features, label=None, item=item.name)
+        return self._build_draft(time, features, label=None, item=item.name)
 
-    def listed_item(self) -> Profile | None:
+    def item_list_column(self) -> ColumnProfile | None:
         """Return the ID column if the data is a list of items: no column is a user, and the IDs are distinct."""
-        options, free = self._options, [*filter(_may_be_id, self._free([]))]
+        options, free = self._options, [*filter(_may_be_id, self._unused_columns([]))]
         if options.item is not None:
-            item: Profile | None = find_column(self._columns, options.item, "--item")
+            item: ColumnProfile | None = find_column(self._columns, options.item, "--item")
         elif len(self._columns) == 1:
             [item] = self._columns.values()
         else:
             certain, likely = _ROLES["item"]
-            item = _best_named(free, [certain]) or next(
+            item = _best_match(free, [certain]) or next(
                 (column for column in free if [*column.words] == ["id"]),
-                _best_named(free, [likely]),
+                _best_match(free, [likely]),
             )
         if item is None or item.is_typed_list or item.is_nested or not item.values:
             return None
         if options.user is None:
-            has_user = _best_named(
+            has_user = _best_match(
                 [column for column in free if column is not item], _ROLES["user"]
             )
         else:
@@ -144,7 +144,7 @@ class RecommenderDrafter(Drafter):
             else None
         )
 
-    def _from_items(self, item: Profile) -> Draft:
+    def _draft_from_catalog(self, item: ColumnProfile) -> Draft:
         options = self._options
         if options.event or options.weights or options.guest or options.time not in (None, "none"):
             raise InitError(
@@ -156,16 +156,17 @@ class RecommenderDrafter(Drafter):
         )
         features = [user, _id_feature(item, "item")]
         names = {"user": user.entry["name"], "item": features[1].entry["name"]}
-        features += self._attributes(np.zeros_like(item.present), item, names["item"], [item])
-        self._tolerate(1 - item.present.mean(), "item")
+        features += self._infer_attributes(np.zeros_like(item.present), item, names["item"], [item])
+        self._allow_unusable_share(1 - item.present.mean(), "item")
         self._sections["model"] = {"kind": RECOMMENDER, **names, "repeats": bool(options.repeats)}
         self._reasons["model"] = "the file is a list of items"
         self._reasons["model.repeats"] = "whether clicked items may return"
         return replace(
-            self._drafted(time=None, features=features, label=None, item=item.name), is_catalog=True
+            self._build_draft(time=None, features=features, label=None, item=item.name),
+            is_catalog=True,
         )
 
-    def _ids(self, *, are_named: bool) -> tuple[Profile, Profile]:
+    def _find_user_and_item(self, *, are_named: bool) -> tuple[ColumnProfile, ColumnProfile]:
         given = {"user": self._options.user, "item": self._options.item}
         found = {
             role: find_column(self._columns, name, f"--{role}")
@@ -177,9 +178,9 @@ class RecommenderDrafter(Drafter):
         for role, column in found.items():
             if column.is_typed_list or column.is_nested or not column.values:
                 raise InitError(f"--{role}: {column.name} must hold one ID in each record")
-        free = [column for column in self._free(found.values()) if _may_be_id(column)]
+        free = [column for column in self._unused_columns(found.values()) if _may_be_id(column)]
         for role, groups in _ROLES.items():
-            if role not in found and (best := _best_named(free, groups)):
+            if role not in found and (best := _best_match(free, groups)):
                 found[role] = best
                 free.remove(best)
         missing = [role for role in _ROLES if role not in found]
@@ -197,7 +198,7 @@ class RecommenderDrafter(Drafter):
             and (self._options.wants_recommender or not are_named)
         ):
             found |= dict(zip(missing, free, strict=True))
-            self._check_pairs(found["user"], found["item"])
+            self._check_not_baskets(found["user"], found["item"])
             guesses = " and ".join(f"{found[role].name} is the {role}" for role in missing)
             self._notes.append(
                 f"the names give no hint, so {guesses}; if not, give --user and --item"
@@ -209,7 +210,7 @@ class RecommenderDrafter(Drafter):
             )
         return found["user"], found["item"]
 
-    def _check_pairs(self, user: Profile, item: Profile) -> None:
+    def _check_not_baskets(self, user: ColumnProfile, item: ColumnProfile) -> None:
         """Raise InitError if two guessed columns may be the first items of baskets."""
         shared = len({*user.values} & {*item.values}) if user.numbers is None else 0
         if self._sample.notes or shared > len(item.values) / 2:
@@ -219,13 +220,13 @@ class RecommenderDrafter(Drafter):
                 "with a basket ID and one item on each line; otherwise, give --user and --item"
             )
 
-    def _note_doubts(self, time: Times | None, used: Sequence[Profile]) -> None:
-        if time is not None and not (time.valid % DAY_US).any():
+    def _add_caveats(self, time: TimeColumn | None, used: Sequence[ColumnProfile]) -> None:
+        if time is not None and not (time.valid_us % DAY_US).any():
             self._notes.append(
                 f"{time.column.name} has no time of day, so the events of one day have no order; to use "
                 "the order of the file, give --time none"
             )
-        for column in self._free(used):
+        for column in self._unused_columns(used):
             if (
                 column.numbers is not None
                 and 0 < (count := (column.numbers < 0).sum()) < len(column.codes) / 2
@@ -235,7 +236,9 @@ class RecommenderDrafter(Drafter):
                     "them or give them a type of weight 0 (--event, --weight), or they count as purchases"
                 )
 
-    def _guest(self, user: Profile, used: Sequence[Profile]) -> Profile | None:
+    def _find_guest_column(
+        self, user: ColumnProfile, used: Sequence[ColumnProfile]
+    ) -> ColumnProfile | None:
         """Return the column that identifies a visitor in the records without a user, if there is one."""
         if (name := self._options.guest) is not None:
             column = find_column(self._columns, name, "--guest")
@@ -243,20 +246,24 @@ class RecommenderDrafter(Drafter):
                 raise InitError(f"--guest: {column.name} is already the user, the item or the time")
             return column
         free = [
-            column for column in self._free(used) if (column.present & ~user.present).mean() > 0.01
+            column
+            for column in self._unused_columns(used)
+            if (column.present & ~user.present).mean() > 0.01
         ]
-        return _best_named(list(filter(_may_be_id, free)), [_GUEST_WORDS])
+        return _best_match(list(filter(_may_be_id, free)), [_GUEST_WORDS])
 
-    def _free(self, used: Collection[Profile]) -> list[Profile]:
+    def _unused_columns(self, used: Collection[ColumnProfile]) -> list[ColumnProfile]:
         """Return the columns that are neither used nor dropped."""
-        dropped = {self._named(name, "--drop") for name in self._options.drop}
+        dropped = {self._find_column(name, "--drop") for name in self._options.drop}
         return [
             column
             for column in self._columns.values()
             if column not in used and column.name not in dropped
         ]
 
-    def _repeats(self, user: Profile, item: Profile, time: Times | None) -> bool:
+    def _infer_repeats(
+        self, user: ColumnProfile, item: ColumnProfile, time: TimeColumn | None
+    ) -> bool:
         if self._options.repeats is not None:
             self._reasons["model.repeats"] = "as given"
             return self._options.repeats
@@ -271,7 +278,7 @@ class RecommenderDrafter(Drafter):
         )
         return share >= _RETURNS
 
-    def _event_column(self, used: Sequence[Profile]) -> Profile | None:
+    def _event_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:
         name = self._options.event
         if name is not None and (name != "none" or name in self._columns):
             column = find_column(self._columns, name, "--event")
@@ -281,25 +288,30 @@ class RecommenderDrafter(Drafter):
                     "of events, such as view and purchase"
                 )
             return column
-        found = [column for column in self._free(used) if name is None and self._has_types(column)]
+        found = [
+            column
+            for column in self._unused_columns(used)
+            if name is None and self._has_event_types(column)
+        ]
         if not found and self._options.weights:
             raise InitError("--weight needs the column with the type of each event; give --event")
         return max(found, key=lambda column: column.has_word(_EVENT_WORDS), default=None)
 
-    def _has_types(self, column: Profile) -> bool:
+    def _has_event_types(self, column: ColumnProfile) -> bool:
         if not 1 < len(column.values) <= _MOST_TYPES:
             return False
         is_named = column.has_word(_EVENT_WORDS)
         known = [
-            _usual_weight(value) != (1, False) or (is_named and value in self._options.weights)
+            _default_event_weight(value) != (1, False)
+            or (is_named and value in self._options.weights)
             for value in column.values
         ]
         return bool(column.counts[known].sum() > (0 if is_named else 0.8 * column.counts.sum()))
 
-    def _weights(self, event: Profile, user: Profile) -> dict[str, float]:
+    def _infer_event_weights(self, event: ColumnProfile, user: ColumnProfile) -> dict[str, float]:
         given = self._options.weights
         types = [event.values[at] for at in np.argsort(-event.counts, kind="stable")]
-        usual = {kind: _usual_weight(kind) for kind in types if kind not in given}
+        usual = {kind: _default_event_weight(kind) for kind in types if kind not in given}
         weights = {kind: given[kind] if kind in given else usual[kind][0] for kind in types} | {
             **given
         }
@@ -313,43 +325,47 @@ class RecommenderDrafter(Drafter):
                 )
         if absent := [kind for kind in given if kind not in types]:
             self._notes.append(f"no sampled record has {event.name} {' or '.join(absent)}")
-        self._tolerate(float((user.present & ~event.present).mean()), "event type")
+        self._allow_unusable_share(float((user.present & ~event.present).mean()), "event type")
         self._reasons["model.weights"] = f"by {event.name}; other types are skipped"
         return weights
 
-    def _attributes(
-        self, has_id: Bool, item: Profile, of: str, used: Sequence[Profile]
+    def _infer_attributes(
+        self, has_id: Bool, item: ColumnProfile, of: str, used: Sequence[ColumnProfile]
     ) -> list[Feature]:
         kinds = self._given_kinds()
-        kept = {*kinds, *(self._named(name, "--keep") for name in self._options.keep)}
-        dropped = {self._named(name, "--drop") for name in self._options.drop}
+        kept = {*kinds, *(self._find_column(name, "--keep") for name in self._options.keep)}
+        dropped = {self._find_column(name, "--drop") for name in self._options.drop}
         features, blanks = [], set[str]()
         for name, column in self._columns.items():
             if column in used:
                 continue
-            reason = None if name in kept else self._why_not(column, has_id, item)
+            reason = None if name in kept else self._exclusion_reason(column, has_id, item)
             if name in dropped or reason:
-                self._left_out.append(LeftOut(name, "as given" if name in dropped else str(reason)))
+                self._excluded.append(
+                    ExcludedColumn(name, "as given" if name in dropped else str(reason))
+                )
                 continue
             entry = infer_feature(column, target=None, kind=kinds.get(name)).entry | {
                 "attribute_of": of
             }
             entry.pop("in_requests", None)
             features.append(Feature(entry, "as given" if name in kept else "it describes the item"))
-            blanks.update(column.blanks if entry["kind"] == "numeric" else ())
+            blanks.update(column.missing_markers if entry["kind"] == "numeric" else ())
         if blanks:
             self._sections["missing"] = [*sorted(blanks), *USUAL]
             self._reasons["missing"] = f"numeric columns use {', '.join(sorted(blanks))}"
         return features
 
-    def _why_not(self, column: Profile, has_id: Bool, item: Profile) -> str | None:
-        if useless := why_useless(column, is_complete=self._sample.is_complete):
+    def _exclusion_reason(
+        self, column: ColumnProfile, has_id: Bool, item: ColumnProfile
+    ) -> str | None:
+        if useless := uselessness_reason(column, is_complete=self._sample.is_complete):
             return useless
         if column.name in self._times:
             return "it is a time, but not the event time"
         whole = _as_strings(column) if column.is_typed_list else column
         is_in_catalog = not has_id[whole.present].any()
-        if not (is_in_catalog or _is_price(column, item) or _agreement(whole, item) > 0.7):
+        if not (is_in_catalog or _is_price(column, item) or _item_agreement(whole, item) > 0.7):
             if column.has_word(_EVENT_WORDS) and len(column.values) <= _MOST_TYPES:
                 return "its values have no usual weights; give --event and --weight to use it"
             return "it does not describe the item"
@@ -359,13 +375,13 @@ class RecommenderDrafter(Drafter):
         return None
 
 
-def _id_feature(column: Profile, role: str) -> Feature:
+def _id_feature(column: ColumnProfile, role: str) -> Feature:
     entry = infer_feature(column, target=None, kind="categorical").entry
     entry.pop("in_requests", None)
     return Feature(entry, f"the {role}, {len(column.values):,} values")
 
 
-def _may_be_id(column: Profile) -> bool:
+def _may_be_id(column: ColumnProfile) -> bool:
     if column.is_typed_list or column.is_nested or len(column.values) < 2:
         return False
     if column.numbers is None:
@@ -373,17 +389,19 @@ def _may_be_id(column: Profile) -> bool:
     return not (np.nan_to_num(column.numbers) % 1).any()
 
 
-def _best_named(columns: Sequence[Profile], groups: Sequence[frozenset[str]]) -> Profile | None:
+def _best_match(
+    columns: Sequence[ColumnProfile], groups: Sequence[frozenset[str]]
+) -> ColumnProfile | None:
     """Return the column with a name such as product, product_id or product_name, preferring IDs to names."""
 
-    def is_named(column: Profile, words: frozenset[str]) -> bool:
+    def matches_name(column: ColumnProfile, words: frozenset[str]) -> bool:
         last, own = column.words[-1], column.words
         while own[-1] not in words and len(own) > 1 and own[-1] in _ID_ENDINGS | _NAME_ENDINGS:
             own = own[:-1]
         return own[-1] in words and (len(own) == 1 or last in _ID_ENDINGS or column.numbers is None)
 
     for words in groups:
-        if found := [column for column in columns if column.words and is_named(column, words)]:
+        if found := [column for column in columns if column.words and matches_name(column, words)]:
             return max(
                 found,
                 key=lambda column: (column.words[-1] not in _NAME_ENDINGS, len(column.values)),
@@ -391,34 +409,41 @@ def _best_named(columns: Sequence[Profile], groups: Sequence[frozenset[str]]) ->
     return None
 
 
-def _usual_weight(event_type: str) -> tuple[int, bool]:
+def _default_event_weight(event_type: str) -> tuple[int, bool]:
     """Return the weight that the name of an event type suggests, and whether the name is understood."""
     words = re.findall(r"[a-z]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", event_type).lower())
 
-    def among(known: frozenset[str], prefix: str = "") -> set[str]:
+    def matching_words(known: frozenset[str], prefix: str = "") -> set[str]:
         pattern = re.compile(f"{prefix}({'|'.join(known)}){_ENDING}")
         return {*filter(pattern.fullmatch, [*words, "".join(words)])}
 
     known = _NEUTRAL.union(*(own for _, own in _WEIGHTS))
-    weight = 0 if among(known, "un") else next((w for w, own in _WEIGHTS if among(own)), None)
+    weight = (
+        0
+        if matching_words(known, "un")
+        else next((w for w, own in _WEIGHTS if matching_words(own)), None)
+    )
     if weight is None:
         return 1, False
-    return (weight, True) if weight <= 1 or among(known) >= {*words} else (0, False)
+    return (weight, True) if weight <= 1 or matching_words(known) >= {*words} else (0, False)
 
 
-def _as_strings(lists: Profile) -> Profile:
+def _as_strings(lists: ColumnProfile) -> ColumnProfile:
     strings = [str(values) if values else None for values in lists.column.to_pylist()]
-    return Profile(lists.name, pa.array(strings, pa.string()))
+    return ColumnProfile(lists.name, pa.array(strings, pa.string()))
 
 
-def _is_price(column: Profile, item: Profile) -> bool:
+def _is_price(column: ColumnProfile, item: ColumnProfile) -> bool:
     """Return whether a column holds the items' changing prices, as opposed to the totals of orders."""
     if "price" not in column.words or column.numbers is None:
         return False
-    return effect(item.codes[column.present], ranks(column.numbers[column.present]))[0] > 0.5
+    return (
+        effect_size(item.codes[column.present], rank_fractions(column.numbers[column.present]))[0]
+        > 0.5
+    )
 
 
-def _agreement(column: Profile, item: Profile) -> float:
+def _item_agreement(column: ColumnProfile, item: ColumnProfile) -> float:
     """Return how often two records of one item have the same value, from 0 for chance to 1 for always."""
     rows = np.random.default_rng(0).permutation(np.flatnonzero(column.present & item.present))
     rows = rows[np.argsort(item.codes[rows], kind="stable")]

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from pydantic import TypeAdapter
 
-from trilith.ingest.arrow import concatenated
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.constant_columns import ConstantColumnsReader, path_values
+from trilith.ingest.sources.constant_columns import ConstantColumnsReader, hive_values
 from trilith.ingest.sources.file_source import natural_key
 from trilith.ingest.sources.stored_columns import column_names
 from trilith.ingest.sources.tables.opening import open_table
@@ -23,10 +23,10 @@ from trilith.ingest.sources.unrelated_files import DataFileFinder
 from trilith.ingest.stream.events import BEYOND, DEFAULT_CHUNK_ROWS, close_stream, count_records
 from trilith.job.data_notes.data_facts import partitions_to_sample
 from trilith.job.opening.file import FORMATS, all_columns_reader
-from trilith.job.opening.reader import reader_of
+from trilith.job.opening.reader import make_reader
 from trilith.job.schema.sources import SourceSection
 from trilith.tools.init.errors import InitError
-from trilith.tools.init.text_format import number_settings, plain_numbers, text_settings
+from trilith.tools.init.text_format import infer_separators, infer_text_settings, to_plain_numbers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -76,7 +76,7 @@ class Sample:
     pattern: str | None = None
 
 
-def sample_of(path: str, options: FormatOptions) -> Sample:
+def sample_data(path: str, options: FormatOptions) -> Sample:
     """Infer the format of the data and sample it. Raises InitError, SourceError or SourceSpecError."""
     if options.format not in (None, *FORMATS):
         raise InitError(f"unknown --format {options.format}; use one of {', '.join(FORMATS)}")
@@ -87,12 +87,12 @@ def sample_of(path: str, options: FormatOptions) -> Sample:
         reads: list[Read] = [
             partial(source.read, partition) for partition in partitions_to_sample(parts)
         ]
-        return _sampled({"format": "parquet"}, reads, len(parts), len(names), can_seek=False)
+        return _read_sample({"format": "parquet"}, reads, len(parts), len(names), can_seek=False)
     files = _data_files(path)
     by_name = {file.partition: file for file in files}
     chosen = [by_name[name] for name in partitions_to_sample(sorted(by_name, key=natural_key))]
     first = max(chosen, key=lambda file: file.filesystem.size(file.path) or 0)
-    settings, names = _settings(first, options)
+    settings, names = _infer_settings(first, options)
     notes = []
     if unusable := [name for name, count in Counter(names).items() if count > 1 or not name]:
         shown = ", ".join(name or "(unnamed)" for name in unusable)
@@ -100,15 +100,15 @@ def sample_of(path: str, options: FormatOptions) -> Sample:
     names = [name for name in names if name not in unusable]
     if not names:
         raise InitError("the file has no named columns; give --no-header or --columns")
-    wanted = list(dict.fromkeys([*names, *path_values(first.path)]))
+    wanted = list(dict.fromkeys([*names, *hive_values(first.path)]))
     section: Any = TypeAdapter(SourceSection).validate_python({**settings, "path": path})
-    reader = ConstantColumnsReader(reader_of(section, wanted, are_final=True), wanted)
-    alike = [file for file in chosen if file is first or _has_most(reader, file, names)]
+    reader = ConstantColumnsReader(make_reader(section, wanted, are_final=True), wanted)
+    alike = [file for file in chosen if file is first or _has_most_columns(reader, file, names)]
     reads = [partial(reader.read, file) for file in alike]
     can_seek = settings["format"] == "parquet"
-    sample = _sampled(settings, reads, len(files), len(wanted), can_seek=can_seek)
+    sample = _read_sample(settings, reads, len(files), len(wanted), can_seek=can_seek)
     if settings["format"] in ("csv", "tsv"):
-        sample = _with_plain_numbers(sample, first, section.delimiter)
+        sample = _normalize_separators(sample, first, section.delimiter)
     suffix = PurePosixPath(first.path).suffix
     pattern = (
         f"**/*{suffix}" if suffix and all(file.path.endswith(suffix) for file in files) else None
@@ -116,7 +116,7 @@ def sample_of(path: str, options: FormatOptions) -> Sample:
     return replace(sample, pattern=pattern, notes=[*notes, *sample.notes])
 
 
-def _has_most(reader: Reader, file: DataFile, names: Sequence[str]) -> bool:
+def _has_most_columns(reader: Reader, file: DataFile, names: Sequence[str]) -> bool:
     """Return whether a file has most of the columns, unlike a table of attributes beside the log."""
     try:
         return len({*reader.columns(file)} & {*names}) > len(names) / 2
@@ -129,19 +129,19 @@ def _data_files(path: str) -> list[DataFile]:
     files = DataFileFinder(path)()
     sizes: Counter[str] = Counter()
     for file in files[:: max(1, len(files) // 100)]:
-        sizes[file.kind] += file.filesystem.size(file.path) or 0
+        sizes[file.format_suffix] += file.filesystem.size(file.path) or 0
     kind = sizes.most_common(1)[0][0]
-    return [file for file in files if file.kind == kind]
+    return [file for file in files if file.format_suffix == kind]
 
 
-def _settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, Any], list[str]]:
+def _infer_settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, Any], list[str]]:
     with file.open() as opened:
         kind = options.format or _SIGNATURES.get(opened.read(4))
     settings: dict[str, Any] = {"format": kind}
     names: list[str] = []
     if kind not in ("parquet", "arrow"):
         try:
-            settings, names = text_settings(
+            settings, names = infer_text_settings(
                 file,
                 kind=kind,
                 delimiter=options.delimiter,
@@ -156,7 +156,7 @@ def _settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, Any], l
     return settings, names or list(all_columns_reader(file, settings["format"]).columns(file))
 
 
-def _sampled(
+def _read_sample(
     source: dict[str, Any], reads: Sequence[Read], files: int, width: int, *, can_seek: bool
 ) -> Sample:
     kept = min(_KEPT_RECORDS, _KEPT_VALUES // width) // max(1, len(reads))
@@ -166,7 +166,9 @@ def _sampled(
     for number, read in enumerate(reads):
         own: list[EventChunk] = []
         try:
-            is_complete &= _spread(read, kept, own) if can_seek else _thin(read, kept, parsed, own)
+            is_complete &= (
+                _seek_sample(read, kept, own) if can_seek else _scan_sample(read, kept, parsed, own)
+            )
         except SourceError as error:
             failures.append(error)
         chunks += [(number, chunk) for chunk in own]
@@ -181,15 +183,15 @@ def _sampled(
             raise failures[0]
         raise InitError("; ".join(["the data has no valid records", *notes]))
     file_of = np.concatenate([np.full(chunk.columns.num_rows, at) for at, chunk in chunks])
-    records = concatenated([chunk.columns for _, chunk in chunks])
+    records = concat_batches([chunk.columns for _, chunk in chunks])
     return Sample(source, records, file_of, is_complete, notes)
 
 
-def _spread(read: Read, kept: int, chunks: list[EventChunk]) -> bool:
+def _seek_sample(read: Read, kept: int, chunks: list[EventChunk]) -> bool:
     """Add evenly spaced chunks of a file that stores its length. Return whether they are all of it."""
     length = count_records(read, default=0)
     if length <= 8 * kept:
-        return _thin(read, kept, BEYOND, chunks)
+        return _scan_sample(read, kept, BEYOND, chunks)
     count = max(2, kept // DEFAULT_CHUNK_ROWS)
     for begin in np.linspace(0, max(0, length - DEFAULT_CHUNK_ROWS), count).astype(int).tolist():
         stream = read(begin)
@@ -199,7 +201,7 @@ def _spread(read: Read, kept: int, chunks: list[EventChunk]) -> bool:
     return False
 
 
-def _thin(read: Read, kept: int, parsed: int, chunks: list[EventChunk]) -> bool:
+def _scan_sample(read: Read, kept: int, parsed: int, chunks: list[EventChunk]) -> bool:
     """Add evenly spaced chunks of a file's first `parsed` records. Return whether they are all of it."""
     stream, stride = read(0), 1
     try:
@@ -216,11 +218,11 @@ def _thin(read: Read, kept: int, parsed: int, chunks: list[EventChunk]) -> bool:
     return stride == 1
 
 
-def _with_plain_numbers(sample: Sample, file: DataFile, delimiter: str) -> Sample:
+def _normalize_separators(sample: Sample, file: DataFile, delimiter: str) -> Sample:
     """Infer the decimal and thousands separators, and normalize the columns that they make numeric."""
-    marks = number_settings(file, sample.records, delimiter)
+    marks = infer_separators(file, sample.records, delimiter)
     if not marks:
         return sample
     return replace(
-        sample, source=sample.source | marks, records=plain_numbers(sample.records, marks)
+        sample, source=sample.source | marks, records=to_plain_numbers(sample.records, marks)
     )

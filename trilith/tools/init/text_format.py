@@ -20,7 +20,7 @@ from trilith.ingest.sources.content import BrokenStreamError, TextContent
 from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
 from trilith.ingest.stream.events import EventChunk
 from trilith.model.columns.missing import USUAL
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.numbers import parse_numbers
 from trilith.ps.stream import Span
 from trilith.tools.init.columns import ID_WORDS, ITEM_WORDS
 from trilith.tools.init.errors import InitError
@@ -41,7 +41,7 @@ _JSON = re.compile(r'(\s*(#|//|```).*\n){0,5}\s*(\[\s*)?\{\s*["}]')
 _RATINGS = ("user_id", "item_id", "rating", "timestamp")
 
 
-def text_settings(
+def infer_text_settings(
     file: DataFile,
     *,
     kind: str | None,
@@ -54,24 +54,24 @@ def text_settings(
 
     Arguments that are None are inferred. Raises InitError, or SourceError if the file is not text.
     """
-    text, encoding = _beginning(file, encoding)
+    text, encoding = _read_first_lines(file, encoding)
     if not text.strip():
         raise InitError("the file is empty; give a file with records")
     if kind == "jsonl" or (kind is None and delimiter is None and _JSON.match(text)):
         return {"format": "jsonl"}, []
-    delimiter = delimiter or ("\t" if kind == "tsv" else _delimiter(text))
+    delimiter = delimiter or ("\t" if kind == "tsv" else _infer_delimiter(text))
     settings: dict[str, Any] = {"format": "tsv" if delimiter == "\t" else "csv"}
     if delimiter not in ("\t", ","):
         settings["delimiter"] = delimiter
     if encoding != "utf-8":
         settings["encoding"] = encoding
     is_quoted = not _has_stray_quotes(text, delimiter)
-    rows = _rows(text, delimiter, quoted=is_quoted)
+    rows = _split_rows(text, delimiter, quoted=is_quoted)
     if not is_quoted:
         settings["quote"] = None
     elif _has_multiline_values(text, delimiter):
         settings["newlines_in_values"] = True
-    width = _regularity(rows)[1]
+    width = _modal_field_count(rows)[1]
     rows = [[cell.strip(" \ufeff") for cell in row] for row in rows if len(row) == width]
     if not rows:
         raise InitError(f"no line contains the delimiter {delimiter!r}; give another --delimiter")
@@ -79,7 +79,7 @@ def text_settings(
     start = next((at for at, row in enumerate(rows[:5]) if len({*row} - {""}) > width / 2), 0)
     first, body = rows[start], [row for row in rows[start + 1 :] if row != rows[start]]
     if not (_is_header(first, body) if header is None else header):
-        settings |= {"header": False, "columns": _invented_names([first, *body])}
+        settings |= {"header": False, "columns": _default_column_names([first, *body])}
     elif columns is None and all(map(_TYPED.fullmatch, first)):
         settings["typed_header"] = True
         first = [name.partition(":")[0] for name in first]
@@ -90,10 +90,10 @@ def text_settings(
     return settings, settings.get("columns", first)
 
 
-def number_settings(file: DataFile, records: pa.RecordBatch, delimiter: str) -> dict[str, str]:
+def infer_separators(file: DataFile, records: pa.RecordBatch, delimiter: str) -> dict[str, str]:
     """Return the `decimal` and `thousands` settings with which the most columns are numeric."""
     spread = records.take(np.arange(0, len(records), max(1, len(records) // 2_000)))
-    marked = [name for name in spread.schema.names if _is_marked(spread[name])]
+    marked = [name for name in spread.schema.names if _has_digit_separators(spread[name])]
     spread = spread.select(marked)
     english = [{"thousands": ","}]
     others = [{"decimal": ","}, *({"decimal": ",", "thousands": separator} for separator in ". ")]
@@ -103,7 +103,7 @@ def number_settings(file: DataFile, records: pa.RecordBatch, delimiter: str) -> 
     ]
     best = max(
         choices if marked else [{}],
-        key=lambda marks: sum(map(_is_numeric, _normalized(spread, marks).columns)),
+        key=lambda marks: sum(map(_is_numeric, _normalize_numbers(spread, marks).columns)),
     )
     try:
         NumberNormalizer(records.schema.names, NumberSeparators(**best)).check(file, records)
@@ -112,36 +112,38 @@ def number_settings(file: DataFile, records: pa.RecordBatch, delimiter: str) -> 
     return best
 
 
-def plain_numbers(records: pa.RecordBatch, marks: dict[str, str]) -> pa.RecordBatch:
+def to_plain_numbers(records: pa.RecordBatch, marks: dict[str, str]) -> pa.RecordBatch:
     """Rewrite the columns that are numeric with these separators as plain numbers."""
-    pairs = zip(records.columns, _normalized(records, marks).columns, strict=True)
+    pairs = zip(records.columns, _normalize_numbers(records, marks).columns, strict=True)
     columns = [plain if _is_numeric(plain) else written for written, plain in pairs]
     return pa.RecordBatch.from_arrays(columns, names=records.schema.names)
 
 
-def _is_marked(column: Column) -> bool:
+def _has_digit_separators(column: Column) -> bool:
     """Return whether a column has digits with a comma or a space between them."""
     return bool(pc.any(pc.match_substring_regex(column, r"\d[, \x{a0}\x{202f}]\d")).as_py())
 
 
-def _normalized(records: pa.RecordBatch, marks: dict[str, str]) -> pa.RecordBatch:
+def _normalize_numbers(records: pa.RecordBatch, marks: dict[str, str]) -> pa.RecordBatch:
     chunk = EventChunk(Span("", 0, len(records)), np.arange(len(records)), records)
-    return NumberNormalizer(records.schema.names, NumberSeparators(**marks)).plain(chunk).columns
+    return (
+        NumberNormalizer(records.schema.names, NumberSeparators(**marks)).normalize(chunk).columns
+    )
 
 
 def _is_numeric(column: Column) -> bool:
-    failed = numbers_of(column).unreadable
+    failed = parse_numbers(column).unreadable
     return failed is None or bool(failed.mean() < 0.01)
 
 
-def _beginning(file: DataFile, encoding: str | None) -> tuple[str, str]:
+def _read_first_lines(file: DataFile, encoding: str | None) -> tuple[str, str]:
     """Return the first lines of a file, and the value for `source.encoding`."""
     blocks: list[bytes] = []
     with TextContent(file, encoding or "utf-8") as content, suppress(BrokenStreamError):
         blocks.extend(islice(content.blocks(), _BLOCKS))
     data = b"".join(blocks)
     if encoding is None and data[:200].count(0) > len(data[:200]) / 3:
-        return _beginning(file, "utf-16-le" if data[0] else "utf-16-be")
+        return _read_first_lines(file, "utf-16-le" if data[0] else "utf-16-be")
     read_as = content.encoding
     if encoding is None:
         text = data.decode("utf-8", "replace")
@@ -155,7 +157,7 @@ def _beginning(file: DataFile, encoding: str | None) -> tuple[str, str]:
     ] or text, encoding or read_as
 
 
-def _rows(text: str, delimiter: str, *, quoted: bool = True) -> list[list[str]]:
+def _split_rows(text: str, delimiter: str, *, quoted: bool = True) -> list[list[str]]:
     if quoted and len(delimiter) == 1:
         with suppress(csv.Error):
             reader = csv.reader(
@@ -171,10 +173,10 @@ def _has_stray_quotes(text: str, delimiter: str) -> bool:
     if '"' not in text:
         return False
     rows = [line.rstrip("\r").split(delimiter) for line in text.split("\n") if line.strip()]
-    width = _regularity(rows)[1]
+    width = _modal_field_count(rows)[1]
     opened = [(row, cell) for row in rows for cell in row if cell.startswith('"')]
     stray = sum(len(row) == width and not cell[1:].endswith('"') for row, cell in opened)
-    return stray > len(opened) / 2 and _regularity(rows)[0] == 1
+    return stray > len(opened) / 2 and _modal_field_count(rows)[0] == 1
 
 
 def _has_multiline_values(text: str, delimiter: str) -> bool:
@@ -183,11 +185,11 @@ def _has_multiline_values(text: str, delimiter: str) -> bool:
     rows: list[list[str]] = []
     with suppress(csv.Error):
         rows.extend(csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True))
-    width = _regularity([row for row in rows if row])[1]
+    width = _modal_field_count([row for row in rows if row])[1]
     return any(len(row) == width and "\n" in cell for row in rows for cell in row)
 
 
-def _regularity(rows: Sequence[Sequence[str]]) -> tuple[float, int]:
+def _modal_field_count(rows: Sequence[Sequence[str]]) -> tuple[float, int]:
     """Return the share of rows that have the most common number of fields, and that number."""
     widths = Counter(len(row) for row in rows if len(row) > 1)
     if not widths:
@@ -196,13 +198,15 @@ def _regularity(rows: Sequence[Sequence[str]]) -> tuple[float, int]:
     return count / len(rows), width
 
 
-def _delimiter(text: str) -> str:
+def _infer_delimiter(text: str) -> str:
     if " " not in text.lstrip().partition("\n")[0] and not any(
         delimiter in text for delimiter in _DELIMITERS
     ):
         return ","  # one column, such as a list of items
     for choices in (_DELIMITERS, (" ",)):
-        found = {delimiter: _regularity(_rows(text, delimiter)) for delimiter in choices}
+        found = {
+            delimiter: _modal_field_count(_split_rows(text, delimiter)) for delimiter in choices
+        }
         best = max(found, key=found.__getitem__)
         if found[best][0] >= 0.5:
             return best
@@ -230,10 +234,10 @@ def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool:
     return not is_data
 
 
-def _invented_names(rows: Sequence[Sequence[str]]) -> list[str]:
+def _default_column_names(rows: Sequence[Sequence[str]]) -> list[str]:
     """Name the columns of a file without a header. Ratings and Criteo logs get their usual names."""
     width = len(rows[0])
-    numbers = [numbers_of(pa.array(cells, pa.string())) for cells in zip(*rows, strict=True)]
+    numbers = [parse_numbers(pa.array(cells, pa.string())) for cells in zip(*rows, strict=True)]
     if width == 1:
         return ["item"]
     if width == len(CRITEO_COLUMNS) and set(numbers[0].values) <= {0, 1}:

@@ -90,7 +90,7 @@ class LoadSettings:
     seed: int = 0
 
 
-def load_servers(
+def run_load_test(
     client: PredictClient,
     requests: Sequence[pb.PredictRequest],
     settings: LoadSettings,
@@ -101,12 +101,12 @@ def load_servers(
 ) -> Recording:
     """Run a load test that cycles through the prebuilt `requests` (at least one). See OpenLoop.run."""
 
-    def ask(number: int, timeout_s: float) -> pb.PredictResponse:
+    def send_request(number: int, timeout_s: float) -> pb.PredictResponse:
         return client.send(requests[number % len(requests)], timeout_s=timeout_s)
 
     due_s = due_times(settings, np.random.default_rng(settings.seed))
     loop = OpenLoop(
-        ask, due_s, callers=settings.callers, deadline_s=settings.deadline_s, clock=clock
+        send_request, due_s, callers=settings.callers, deadline_s=settings.deadline_s, clock=clock
     )
     return loop.run(stop or threading.Event(), on_progress)
 
@@ -133,8 +133,8 @@ class OpenLoop:
         self._callers = callers
         self._deadline_s = deadline_s
         self._clock = clock
-        self._turn = count()
-        self._adding = threading.Lock()
+        self._request_numbers = count()
+        self._lock = threading.Lock()
         self._began_s = 0.0
 
     def run(
@@ -150,31 +150,31 @@ class OpenLoop:
         cpu_s = _cpu_s()
         size = min(self._callers, len(self._due_s))
         with ThreadPoolExecutor(size, thread_name_prefix="caller") as threads:
-            callers = [threads.submit(self._call, stop) for _ in range(size)]
+            callers = [threads.submit(self._send_loop, stop) for _ in range(size)]
             while wait(callers, _PROGRESS_S).not_done:
-                on_progress(self._now_s(), self.recording)
+                on_progress(self._elapsed_s(), self.recording)
         for caller in callers:
             caller.result()
         self.recording.cpu_s = _cpu_s() - cpu_s
-        self.recording.ended_at_s = self._now_s()
+        self.recording.ended_at_s = self._elapsed_s()
         return self.recording
 
-    def _now_s(self) -> float:
+    def _elapsed_s(self) -> float:
         return self._clock.monotonic_s() - self._began_s
 
-    def _call(self, stop: threading.Event) -> None:
+    def _send_loop(self, stop: threading.Event) -> None:
         recording = self.recording
         while not stop.is_set():
-            number = next(self._turn)
+            number = next(self._request_numbers)
             if number >= len(self._due_s):
                 return
             due_s = self._due_s[number]
-            wait_s = due_s - self._now_s()
+            wait_s = due_s - self._elapsed_s()
             if wait_s > 0.0:
                 recording.had_caller[number] = True
                 if stop.wait(wait_s):
                     return
-            begun_s = self._now_s()
+            begun_s = self._elapsed_s()
             left_s = due_s + self._deadline_s - begun_s
             if left_s <= 0.0:
                 recording.ended_s[number], recording.statuses[number] = begun_s, UNSENT
@@ -183,24 +183,27 @@ class OpenLoop:
             try:
                 response = self._request(number, left_s)
             except PredictError as error:
-                recording.ended_s[number], recording.statuses[number] = self._now_s(), error.status
-                with self._adding:
+                recording.ended_s[number], recording.statuses[number] = (
+                    self._elapsed_s(),
+                    error.status,
+                )
+                with self._lock:
                     recording.faults.setdefault(error.status, str(error))
             else:
-                recording.ended_s[number] = ended_s = self._now_s()
+                recording.ended_s[number] = ended_s = self._elapsed_s()
                 # gRPC enforces deadlines slightly late.
                 in_time = ended_s <= due_s + self._deadline_s
                 recording.statuses[number] = OK if in_time else PredictTimeoutError.status
-                self._record(number, response)
+                self._record_response(number, response)
 
-    def _record(self, number: int, response: pb.PredictResponse) -> None:
+    def _record_response(self, number: int, response: pb.PredictResponse) -> None:
         recording = self.recording
         recording.staleness_s[number] = response.staleness_s
         recording.newest_event_ts_us[number] = response.newest_event_ts_us
         recording.epochs[number] = min(
             (shard.epoch for shard in response.version.shards), default=0
         )
-        with self._adding:
+        with self._lock:
             recording.models[response.version.model] += 1
             recording.unknown_ids += sum(response.unknown_fids.values())
 

@@ -35,24 +35,24 @@ def load_page(recording: Recording, load: LoadSummary, title: str) -> Page:
         tiles=(
             Tile(
                 "Responses per second",
-                formatting.rate(load.answered_per_s),
-                f"target {formatting.rate(load.asked_per_s)}",
+                formatting.format_rate(load.answered_per_s),
+                f"target {formatting.format_rate(load.asked_per_s)}",
             ),
-            Tile("Latency, p99", milliseconds(load.latency_ms.get("p99"))),
-            Tile("Latency, p50", milliseconds(load.latency_ms.get("p50"))),
+            Tile("Latency, p99", format_milliseconds(load.latency_ms.get("p99"))),
+            Tile("Latency, p50", format_milliseconds(load.latency_ms.get("p50"))),
             Tile("Failed", f"{failed:,}", f"of {load.requests:,}", good=not failed),
         ),
         plots=(
-            _latency(timeline),
-            _rates(timeline),
-            _distribution(recording),
-            _staleness(timeline),
+            _latency_plot(timeline),
+            _rate_plot(timeline),
+            _distribution_plot(recording),
+            _staleness_plot(timeline),
         ),
         metrics=tuple((name, str(value)) for name, value in load.as_json().items()),
     )
 
 
-def milliseconds(value: float | None) -> str:
+def format_milliseconds(value: float | None) -> str:
     """Format a latency to three significant digits."""
     return formatting.UNKNOWN if value is None else f"{value:,.3g} ms"
 
@@ -70,7 +70,7 @@ class _Timeline:
         self._cuts = np.searchsorted(recording.due_s, edges)
         self._cuts[-1] = len(recording.due_s)
 
-    def of(
+    def make_series(
         self, values: F64, which: Bool, figure: Callable[[F64], Any], color: int, name: str
     ) -> Series:
         """Return a series that aggregates the selected values per interval, with gaps for empty intervals."""
@@ -81,14 +81,16 @@ class _Timeline:
         return Series(name, self.middles, found, color)
 
 
-def _latency(timeline: _Timeline) -> Plot:
+def _latency_plot(timeline: _Timeline) -> Plot:
     latency_ms = (timeline.recording.ended_s - timeline.recording.due_s) * 1e3
 
     def percentile(percent: float) -> Callable[[F64], Any]:
         return lambda some: np.percentile(some, percent)
 
     lines = tuple(
-        timeline.of(latency_ms, timeline.is_responded, percentile(percent), color, f"p{percent:g}")
+        timeline.make_series(
+            latency_ms, timeline.is_responded, percentile(percent), color, f"p{percent:g}"
+        )
         for color, percent in enumerate((50.0, 99.0, 100.0))
     )
     return Plot(
@@ -108,11 +110,13 @@ def _latency(timeline: _Timeline) -> Plot:
     )
 
 
-def _rates(timeline: _Timeline) -> Plot:
+def _rate_plot(timeline: _Timeline) -> Plot:
     weights = np.ones(len(timeline.recording.due_s)) / timeline.step_s
-    requested = timeline.of(weights, timeline.is_over, np.sum, 0, "due")
-    failed = timeline.of(weights, timeline.is_over & ~timeline.is_responded, np.sum, 1, "failed")
-    return Plot.of(
+    requested = timeline.make_series(weights, timeline.is_over, np.sum, 0, "due")
+    failed = timeline.make_series(
+        weights, timeline.is_over & ~timeline.is_responded, np.sum, 1, "failed"
+    )
+    return Plot.from_chart(
         "Requests per second",
         "Requests are counted at the time they were due.",
         LineChart(
@@ -121,7 +125,7 @@ def _rates(timeline: _Timeline) -> Plot:
     )
 
 
-def _distribution(recording: Recording) -> Plot:
+def _distribution_plot(recording: Recording) -> Plot:
     latency_ms = (recording.ended_s - recording.due_s)[np.array(recording.statuses) == OK] * 1e3
     return Plot(
         "Latency distribution",
@@ -131,9 +135,11 @@ def _distribution(recording: Recording) -> Plot:
     )
 
 
-def _staleness(timeline: _Timeline) -> Plot:
-    line = timeline.of(timeline.recording.staleness_s, timeline.is_responded, np.max, 0, "oldest")
-    return Plot.of(
+def _staleness_plot(timeline: _Timeline) -> Plot:
+    line = timeline.make_series(
+        timeline.recording.staleness_s, timeline.is_responded, np.max, 0, "oldest"
+    )
+    return Plot.from_chart(
         "Age of the weights",
         "The age of the oldest weights that served a request in each interval.",
         LineChart(

@@ -30,7 +30,7 @@ class RampStep:
     load: LoadSummary
 
 
-def ramp(
+def find_max_rate(
     measure: Callable[[float], Recording],
     first_per_s: float,
     wanted: float,
@@ -48,18 +48,18 @@ def ramp(
         recording = measure(rate)
         if stop.is_set():
             break
-        steps.append(step_of(rate, recording, wanted))
+        steps.append(build_ramp_step(rate, recording, wanted))
         low, high = (rate, high) if steps[-1].holds else (low, rate)
         rate = (low * high) ** 0.5 if low and high else 2 * low or high / 2
     return steps
 
 
-def step_of(rate_per_s: float, recording: Recording, wanted: float) -> RampStep:
+def build_ramp_step(rate_per_s: float, recording: Recording, wanted: float) -> RampStep:
     load = summarize(recording)
-    return RampStep(rate_per_s, load.responded >= wanted * load.requests, recording, load)
+    return RampStep(rate_per_s, load.success_count >= wanted * load.requests, recording, load)
 
 
-def best(steps: list[RampStep]) -> RampStep | None:
+def best_passing_step(steps: list[RampStep]) -> RampStep | None:
     """Return the passing step with the highest rate, or None."""
     return max(
         (step for step in steps if step.holds), key=lambda step: step.rate_per_s, default=None

@@ -40,19 +40,21 @@ def read_requests(
     do. Columns that the model does not read are dropped.
     """
     several = {feature.name for feature in features if feature.multi_valued}
-    objects = _objects(path)
+    objects = _read_json_requests(path)
     if objects is not None:
         for context, rows in objects:
-            yield _request(context, rows, several)
+            yield _pack_request(context, rows, several)
         return
-    for rows in _grouped(_batches(path), {feature.name for feature in features}, candidates, path):
-        yield _request({}, rows, several)
+    for rows in _group_requests(
+        _read_batches(path), {feature.name for feature in features}, candidates, path
+    ):
+        yield _pack_request({}, rows, several)
 
 
-def _request(context: Row, rows: Sequence[Row], several: set[str]) -> pb.PredictRequest:
+def _pack_request(context: Row, rows: Sequence[Row], several: set[str]) -> pb.PredictRequest:
     """Pack a request, moving columns that are equal in all rows into the context."""
     columns = {
-        name: [_value(row.get(name), name in several) for row in rows]
+        name: [_split_multi_value(row.get(name), name in several) for row in rows]
         for name in dict.fromkeys(name for row in rows for name in row)
     }
     common = {
@@ -62,18 +64,18 @@ def _request(context: Row, rows: Sequence[Row], several: set[str]) -> pb.Predict
     }
     if len(common) == len(columns):
         common = {}
-    given = {name: _value(value, name in several) for name, value in context.items()}
+    given = {name: _split_multi_value(value, name in several) for name, value in context.items()}
     own = {name: values for name, values in columns.items() if name not in common}
     return packed_request({**given, **common}, own)
 
 
-def _value(value: Any, is_several: bool) -> Any:
+def _split_multi_value(value: Any, is_several: bool) -> Any:
     if is_several and isinstance(value, str):
         return value.split("|") if value else None
     return value
 
 
-def _grouped(
+def _group_requests(
     batches: Iterable[pa.RecordBatch], names: set[str], size: int, path: str
 ) -> Iterator[list[Row]]:
     rows: list[Row] = []
@@ -96,7 +98,7 @@ def _grouped(
         yield rows
 
 
-def _batches(path: str) -> Iterator[pa.RecordBatch]:
+def _read_batches(path: str) -> Iterator[pa.RecordBatch]:
     from trilith.ingest.sources.files import find_files
     from trilith.ingest.sources.log_source import LogSource
     from trilith.job.opening.file import all_columns_reader
@@ -109,21 +111,21 @@ def _batches(path: str) -> Iterator[pa.RecordBatch]:
     return (chunk.columns for chunks in reads for chunk in chunks if chunk.columns.num_rows)
 
 
-def _objects(path: str) -> Iterator[tuple[Row, list[Row]]] | None:
+def _read_json_requests(path: str) -> Iterator[tuple[Row, list[Row]]] | None:
     """Return the context and candidates of each object in a JSON file, or None for other files."""
     file = Path(path)
     if file.suffix not in {".json", ".jsonl", ".ndjson"} or not file.is_file():
         return None
     with file.open(encoding="utf-8", errors="replace") as opened:
         text = opened.read(_MOST_TEXT)
-    found = _documents(file, text)
+    found = _iter_json_values(file, text)
     first = next(found, None)
     if not isinstance(first, dict) or "candidates" not in first:
         return None
-    return _requested(file, _documents(file, text))
+    return _parse_json_requests(file, _iter_json_values(file, text))
 
 
-def _requested(file: Path, documents: Iterable[Any]) -> Iterator[tuple[Row, list[Row]]]:
+def _parse_json_requests(file: Path, documents: Iterable[Any]) -> Iterator[tuple[Row, list[Row]]]:
     for number, document in enumerate(documents):
         rows = document.get("candidates") if isinstance(document, dict) else None
         if not rows or not all(isinstance(row, dict) for row in rows):
@@ -133,10 +135,10 @@ def _requested(file: Path, documents: Iterable[Any]) -> Iterator[tuple[Row, list
         yield document.get("context") or {}, rows
 
 
-def _documents(file: Path, text: str) -> Iterator[Any]:
+def _iter_json_values(file: Path, text: str) -> Iterator[Any]:
     """Yield the JSON values in `text`, ignoring a last value truncated by the size limit."""
     decoder = json.JSONDecoder()
-    at = _space_after(text, 0)
+    at = _skip_whitespace(text, 0)
     for number in count():
         if at == len(text):
             return
@@ -147,9 +149,9 @@ def _documents(file: Path, text: str) -> Iterator[Any]:
                 return
             raise SourceError(file.name, number, f"not JSON: {error}") from error
         yield value
-        at = _space_after(text, end)
+        at = _skip_whitespace(text, end)
 
 
-def _space_after(text: str, at: int) -> int:
+def _skip_whitespace(text: str, at: int) -> int:
     found = _SPACE.match(text, at)
     return at if found is None else found.end()

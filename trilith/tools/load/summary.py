@@ -58,7 +58,7 @@ class LoadSummary:
     driver_cpu: float
 
     @property
-    def responded(self) -> int:
+    def success_count(self) -> int:
         return self.requests - sum(self.failed.values())
 
     @property

@@ -34,7 +34,7 @@ class SyntheticRequests:
     shared: float = 0.5
     ids: int = 100_000
 
-    def requests(
+    def generate(
         self, features: Sequence[pb.Feature], rng: np.random.Generator
     ) -> Iterator[pb.PredictRequest]:
         """Yield packed requests forever. `features` comes from GetModel."""
@@ -42,27 +42,30 @@ class SyntheticRequests:
         shared = min(round(self.shared * len(features)), len(features) - 1)
         while True:
             yield packed_request(
-                {feature.name: self._values(feature, 1, rng)[0] for feature in features[:shared]},
                 {
-                    feature.name: self._values(feature, self.candidates, rng)
+                    feature.name: self._random_values(feature, 1, rng)[0]
+                    for feature in features[:shared]
+                },
+                {
+                    feature.name: self._random_values(feature, self.candidates, rng)
                     for feature in features[shared:]
                 },
             )
 
-    def _values(self, feature: pb.Feature, n: int, rng: np.random.Generator) -> list[Any]:
+    def _random_values(self, feature: pb.Feature, n: int, rng: np.random.Generator) -> list[Any]:
         if feature.size:
             return [*rng.normal(size=(n, feature.size)).round(3)]
         if "text" in feature.kind:
             return [f"title {number}" for number in rng.integers(_TEXTS, size=n)]
         if feature.multi_valued:
             ends = np.cumsum(rng.integers(1, _MOST_VALUES + 1, n)).tolist()
-            drawn = self._ids(ends[-1], rng)
+            drawn = self._random_ids(ends[-1], rng)
             return [drawn[begin:end] for begin, end in pairwise([0, *ends])]
         if "numeric" in feature.kind or "bucketised" in feature.kind:
             numbers: list[float] = rng.exponential(size=n).round(3).tolist()
             return numbers
-        return self._ids(n, rng)
+        return self._random_ids(n, rng)
 
-    def _ids(self, n: int, rng: np.random.Generator) -> list[int]:
+    def _random_ids(self, n: int, rng: np.random.Generator) -> list[int]:
         drawn: list[int] = (self.ids * rng.random(n) ** _SKEW).astype(int).tolist()
         return drawn

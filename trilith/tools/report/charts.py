@@ -34,7 +34,7 @@ class Series:
 
 
 @dataclass(frozen=True, slots=True)
-class Band:
+class ShadedBand:
     """A shaded range of the x axis."""
 
     begin: float
@@ -43,7 +43,7 @@ class Band:
 
 
 @dataclass(frozen=True, slots=True)
-class Level:
+class ReferenceLine:
     """A horizontal reference line, such as a limit or a mean."""
 
     y: float
@@ -63,8 +63,8 @@ class LineChart:
     series: tuple[Series, ...]
     value_format: str = "{:,.0f}"
     from_zero: bool = False
-    bands: tuple[Band, ...] = ()
-    levels: tuple[Level, ...] = ()
+    bands: tuple[ShadedBand, ...] = ()
+    levels: tuple[ReferenceLine, ...] = ()
     x_is_time: bool = False
     x_unit: str = "s"
 
@@ -73,7 +73,7 @@ def latency_chart(latencies_ms: F64, marks: Sequence[tuple[str, float]] = ()) ->
     """Return a histogram of latencies as HTML, without the slowest 0.5 %. `marks` are values to label."""
     high = float(np.percentile(latencies_ms, 99.5)) if len(latencies_ms) else 1.0
     counts, edges = np.histogram(latencies_ms, bins=_BARS, range=(0.0, high or 1.0))
-    return _chart(
+    return _chart_placeholder(
         "Latency distribution",
         {
             "x": "number",
@@ -84,10 +84,10 @@ def latency_chart(latencies_ms: F64, marks: Sequence[tuple[str, float]] = ()) ->
             "unit": "",
             "from_zero": True,
             "bars": True,
-            "edges": _short(edges.tolist()),
+            "edges": _round_for_display(edges.tolist()),
             "marks": [[name, value] for name, value in marks],
             "series": [{"name": "requests", "color": 0}],
-            "data": [[_short(edges[:-1].tolist()), counts.tolist()]],
+            "data": [[_round_for_display(edges[:-1].tolist()), counts.tolist()]],
         }
         if counts.any()
         else None,
@@ -97,14 +97,14 @@ def latency_chart(latencies_ms: F64, marks: Sequence[tuple[str, float]] = ()) ->
 def line_chart(chart: LineChart) -> str:
     """Return the chart as HTML. The page draws the legend."""
     known = any(y is not None for series in chart.series for y in series.ys)
-    return _chart(
+    return _chart_placeholder(
         chart.label,
         {
             "x": "event" if chart.x_is_time else "number",
             "x_label": chart.x_label,
             "y_label": chart.y_label,
             "x_unit": chart.x_unit,
-            **_format(chart.value_format),
+            **_parse_value_format(chart.value_format),
             "from_zero": chart.from_zero,
             "bands": [{"begin": b.begin, "end": b.end, "label": b.label} for b in chart.bands],
             "levels": [{"y": level.y, "label": level.label} for level in chart.levels],
@@ -113,7 +113,9 @@ def line_chart(chart: LineChart) -> str:
                 for series in chart.series
             ],
             "data": [
-                [_short(series.xs), _short(series.ys)] for series in chart.series if len(series.xs)
+                [_round_for_display(series.xs), _round_for_display(series.ys)]
+                for series in chart.series
+                if len(series.xs)
             ],
         }
         if known
@@ -121,7 +123,7 @@ def line_chart(chart: LineChart) -> str:
     )
 
 
-def _chart(label: str, spec: dict[str, Any] | None) -> str:
+def _chart_placeholder(label: str, spec: dict[str, Any] | None) -> str:
     """Return the HTML placeholder of a chart, or a note if `spec` is None. `label` is for screen readers."""
     if spec is None:
         return '<p class="nothing">nothing was measured</p>'
@@ -131,7 +133,7 @@ def _chart(label: str, spec: dict[str, Any] | None) -> str:
     )
 
 
-def _format(value_format: str) -> dict[str, Any]:
+def _parse_value_format(value_format: str) -> dict[str, Any]:
     found = _FORMAT.fullmatch(value_format)
     if found is None:
         raise ValueError(
@@ -140,7 +142,7 @@ def _format(value_format: str) -> dict[str, Any]:
     return {"signed": bool(found[1]), "decimals": int(found[2]), "unit": found[3]}
 
 
-def _short(values: Sequence[float | None]) -> list[float | None]:
+def _round_for_display(values: Sequence[float | None]) -> list[float | None]:
     """Round values to display precision, and replace NaN with None."""
     return [
         None

@@ -34,21 +34,23 @@ def interval_chart(intervals: Sequence[ConfidenceInterval], label: str, x_label:
     """Return the first MOST_INTERVALS intervals as SVG. `label` is for screen readers."""
     shown = intervals[:MOST_INTERVALS]
     if not shown:
-        return frame(label, [text("nothing was measured", _LEFT, (TOP + BOTTOM) / 2)])
+        return svg_frame(label, [svg_text("nothing was measured", _LEFT, (TOP + BOTTOM) / 2)])
     low = min(0.0, *(interval.value - (interval.margin or 0.0) for interval in shown))
     high = max(0.0, *(interval.value + (interval.margin or 0.0) for interval in shown))
-    x = axis(low, high, _LEFT, RIGHT)
+    x = build_axis(low, high, _LEFT, RIGHT)
     step = (BOTTOM - TOP) / len(shown)
     parts = []
     for tick in x.ticks:
-        at = x.place(tick)
-        parts.append(element("line", x1=at, x2=at, y1=TOP, y2=BOTTOM, class_="grid"))
+        at = x.to_pixel(tick)
+        parts.append(svg_element("line", x1=at, x2=at, y1=TOP, y2=BOTTOM, class_="grid"))
         anchor = "end" if at > RIGHT - 4 else "middle"
-        parts.append(text(x.label(tick), at, BOTTOM + 18, text_anchor=anchor, class_="tick"))
-    zero = x.place(0.0)
-    parts.append(element("line", x1=zero, x2=zero, y1=TOP, y2=BOTTOM, class_="mark"))
+        parts.append(
+            svg_text(x.format_tick(tick), at, BOTTOM + 18, text_anchor=anchor, class_="tick")
+        )
+    zero = x.to_pixel(0.0)
+    parts.append(svg_element("line", x1=zero, x2=zero, y1=TOP, y2=BOTTOM, class_="mark"))
     middle = (_LEFT + RIGHT) / 2
-    parts.append(text(x_label, middle, HEIGHT - 8, text_anchor="middle", class_="label"))
+    parts.append(svg_text(x_label, middle, HEIGHT - 8, text_anchor="middle", class_="label"))
     for number, interval in enumerate(shown):
         y = TOP + step * (number + 0.5)
         name = (
@@ -56,22 +58,24 @@ def interval_chart(intervals: Sequence[ConfidenceInterval], label: str, x_label:
             if len(interval.name) <= _NAME_LETTERS
             else f"{interval.name[: _NAME_LETTERS - 1]}…"
         )
-        parts.append(text(name, _LEFT - 10, y + 4, text_anchor="end", class_="note strong"))
-        at, said = x.place(interval.value), f"{interval.name}: {interval.value:+.5f}"
+        parts.append(svg_text(name, _LEFT - 10, y + 4, text_anchor="end", class_="note strong"))
+        at, said = x.to_pixel(interval.value), f"{interval.name}: {interval.value:+.5f}"
         if interval.margin is not None:
             ends = (
-                x.place(interval.value - interval.margin),
-                x.place(interval.value + interval.margin),
+                x.to_pixel(interval.value - interval.margin),
+                x.to_pixel(interval.value + interval.margin),
             )
             parts.append(
-                element(
+                svg_element(
                     "line", x1=ends[0], x2=ends[1], y1=y, y2=y, class_=f"line c{interval.color}"
                 )
             )
             said += f" ± {interval.margin:.5f}"
-        dot = element("title", said)
-        parts.append(element("circle", dot, cx=at, cy=y, r=4.5, class_=f"bar c{interval.color}"))
-    return frame(label, parts)
+        dot = svg_element("title", said)
+        parts.append(
+            svg_element("circle", dot, cx=at, cy=y, r=4.5, class_=f"bar c{interval.color}")
+        )
+    return svg_frame(label, parts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,10 +89,10 @@ class Axis:
     ticks: tuple[float, ...]
     decimals: int
 
-    def place(self, value: float) -> float:
+    def to_pixel(self, value: float) -> float:
         return self.begin + (value - self.low) / (self.high - self.low) * (self.end - self.begin)
 
-    def label(self, tick: float) -> str:
+    def format_tick(self, tick: float) -> str:
         """Format a tick, using k and M for large numbers."""
         step = self.ticks[1] - self.ticks[0] if len(self.ticks) > 1 else self.high - self.low
         for size, unit in ((1e6, " M"), (1e3, " k")):
@@ -98,7 +102,7 @@ class Axis:
         return f"{tick:,.{self.decimals}f}"
 
 
-def axis(low: float, high: float, begin: float, end: float) -> Axis:
+def build_axis(low: float, high: float, begin: float, end: float) -> Axis:
     """Return an axis that covers low..high in roughly five round steps, starting and ending on a tick."""
     if not high > low:
         margin = abs(low) * 0.05 or 0.5
@@ -106,10 +110,10 @@ def axis(low: float, high: float, begin: float, end: float) -> Axis:
     step = _round_step((high - low) / 5)
     first, last = math.floor(low / step + 1e-9), math.ceil(high / step - 1e-9)
     ticks = tuple(number * step for number in range(first, last + 1))
-    return Axis(first * step, last * step, begin, end, ticks, _decimals(step))
+    return Axis(first * step, last * step, begin, end, ticks, _decimal_places(step))
 
 
-def element(name: str, content: str = "", **attributes: object) -> str:
+def svg_element(name: str, content: str = "", **attributes: object) -> str:
     """Return an SVG element. Underscores in attribute names become dashes, and a trailing one is dropped."""
     written = "".join(
         f' {key.rstrip("_").replace("_", "-")}="{escape(_number(value))}"'
@@ -119,14 +123,14 @@ def element(name: str, content: str = "", **attributes: object) -> str:
     return f"<{name}{written}>{content}</{name}>" if content else f"<{name}{written}/>"
 
 
-def text(content: str, x: float, y: float, **attributes: object) -> str:
-    return element("text", escape(content), x=x, y=y, **attributes)
+def svg_text(content: str, x: float, y: float, **attributes: object) -> str:
+    return svg_element("text", escape(content), x=x, y=y, **attributes)
 
 
-def frame(label: str, parts: Iterable[str]) -> str:
+def svg_frame(label: str, parts: Iterable[str]) -> str:
     """Wrap parts in an SVG element. `label` is for screen readers."""
     box = f"0 0 {WIDTH} {HEIGHT}"
-    return element("svg", "".join(parts), viewBox=box, role="img", aria_label=label)
+    return svg_element("svg", "".join(parts), viewBox=box, role="img", aria_label=label)
 
 
 def _round_step(step: float) -> float:
@@ -134,7 +138,7 @@ def _round_step(step: float) -> float:
     return next(size * factor for factor in _ROUND_STEPS if size * factor >= step * (1 - 1e-9))
 
 
-def _decimals(step: float) -> int:
+def _decimal_places(step: float) -> int:
     for decimals in range(10):
         if math.isclose(round(step, decimals), step, rel_tol=1e-6):
             return decimals

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from trilith.worker.metrics.loop_diagnosis import loop_problem
+from trilith.worker.metrics.loop_diagnosis import diagnose_loop
 from trilith.worker.metrics.verdict import (
     describe_freshness,
     describe_served,
+    judge_job,
     label_metrics,
-    latest_half,
-    verdict_on,
+    recent_metrics,
 )
 
 if TYPE_CHECKING:
@@ -23,14 +23,14 @@ _OF_LABELS = (
 )
 
 
-def outcome(
+def run_results(
     name: str, progress: RunProgress, metrics: ProgressiveMetrics, digest: str | None
 ) -> dict[str, Any]:
     """Return a run's results as JSON-compatible values, with whole-run metrics at the top level."""
     totals, ranking, windows = metrics.totals(), metrics.ranking(), metrics.windows()
-    latest, retrieval = latest_half(windows), metrics.retrieval
-    verdict, freshness, plain = verdict_on(metrics), metrics.freshness(), metrics.plain_order()
-    loop, problem = metrics.earnings, loop_problem(metrics.earnings)
+    latest, retrieval = recent_metrics(windows), metrics.retrieval
+    verdict, freshness, plain = judge_job(metrics), metrics.freshness(), metrics.popular_baseline()
+    loop, problem = metrics.earnings, diagnose_loop(metrics.earnings)
     found: dict[str, Any] = {
         "job": name,
         **({} if loop is None else {**loop.metrics(), "loop_problem": problem and str(problem)}),
@@ -57,12 +57,14 @@ def outcome(
         "event_ts_us": progress.event_ts_us,
         "quarantined_by_reason": dict(progress.quarantined),
         "recipe": progress.recipe,
-        "windows": _windows(windows, metrics),
+        "windows": _window_results(windows, metrics),
         "freshness": None if freshness is None else freshness.to_dict(),
         "freshness_verdict": describe_freshness(freshness),
         "latest_half": None if latest is None else latest.to_dict(),
         "groups": {
-            column: {value: found.to_dict() for value, found in metrics.groups(column).items()}
+            column: {
+                value: found.to_dict() for value, found in metrics.metrics_by_group(column).items()
+            }
             for column in metrics.spec.group_by
         },
     }
@@ -80,7 +82,9 @@ def outcome(
     return found
 
 
-def _windows(windows: list[WindowSummary], metrics: ProgressiveMetrics) -> list[dict[str, Any]]:
+def _window_results(
+    windows: list[WindowSummary], metrics: ProgressiveMetrics
+) -> list[dict[str, Any]]:
     """Return each window's metrics. A window without sampled requests has no top-k metrics."""
     found: dict[int, dict[str, Any]] = {
         window.begin_us: {

@@ -42,7 +42,9 @@ class Plot:
     legend: Legend = ()
 
     @classmethod
-    def of(cls, title: str, caption: str, chart: LineChart, legend: Sequence[Series] = ()) -> Plot:
+    def from_chart(
+        cls, title: str, caption: str, chart: LineChart, legend: Sequence[Series] = ()
+    ) -> Plot:
         """Plot a line chart. By default, the legend lists its lines in the order of their colors."""
         lines = legend or sorted(chart.series, key=lambda series: series.color)
         return cls(
@@ -80,9 +82,9 @@ class Page:
 
 def render_page(page: Page) -> str:
     """Return the page as self-contained HTML."""
-    tiles = "".join(map(_tile, page.tiles))
-    plots = "".join(map(_plot, page.plots))
-    tables = "".join(map(_table, page.tables))
+    tiles = "".join(map(_render_tile, page.tiles))
+    plots = "".join(map(_render_plot, page.plots))
+    tables = "".join(map(_render_table, page.tables))
     rows = "".join(
         f"<tr><th scope=row>{escape(name)}</th><td>{escape(value)}</td></tr>"
         for name, value in page.metrics
@@ -99,53 +101,53 @@ def render_page(page: Page) -> str:
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <meta name="color-scheme" content="light dark">
 <title>{escape(page.title)}</title>
-<style>{"".join(map(_asset, _STYLES))}</style>
+<style>{"".join(map(_read_asset, _STYLES))}</style>
 </head>
 <body>
 <main>
 <header><h1>{escape(page.title)}</h1><p>{escape(page.subtitle)}</p></header>
-{_verdict(page.verdict)}
-<section class="tiles" style="--across: {_across(len(page.tiles))}">{tiles}</section>
+{_render_verdict(page.verdict)}
+<section class="tiles" style="--across: {_tiles_per_row(len(page.tiles))}">{tiles}</section>
 <section class="plots">{plots}</section>
 <section class="tables">{tables}</section>
 {metrics if rows else ""}
 <section>{sources}</section>
 </main>
-{_scripts(page.plots)}</body>
+{_render_scripts(page.plots)}</body>
 </html>
 """
 
 
-def _across(tiles: int) -> int:
+def _tiles_per_row(tiles: int) -> int:
     """Return the number of tiles per row that makes the rows most even."""
     return max(1, math.ceil(tiles / math.ceil(tiles / _MOST_ACROSS))) if tiles else 1
 
 
-def _scripts(plots: Sequence[Plot]) -> str:
+def _render_scripts(plots: Sequence[Plot]) -> str:
     if not any("data-chart" in plot.drawing for plot in plots):
         return ""
-    return "".join(f"<script>{_asset(name)}</script>\n" for name in _SCRIPTS)
+    return "".join(f"<script>{_read_asset(name)}</script>\n" for name in _SCRIPTS)
 
 
-def _asset(name: str) -> str:
+def _read_asset(name: str) -> str:
     package = "trilith.tools.report" if name.startswith("report.") else "trilith.base"
     return files(package).joinpath("assets", name).read_text(encoding="utf-8")
 
 
-def _state(good: bool | None) -> tuple[str, str]:
+def _status_style(good: bool | None) -> tuple[str, str]:
     """Return the CSS class and the symbol for a passed, failed or unrated value."""
     return {None: ("", ""), True: (" good", "✓ "), False: (" bad", "✗ ")}[good]
 
 
-def _verdict(verdict: Verdict | None) -> str:
+def _render_verdict(verdict: Verdict | None) -> str:
     if verdict is None:
         return ""
-    state, sign = _state(verdict.good)
+    state, sign = _status_style(verdict.good)
     return f'<p class="verdict{state}">{sign}{escape(verdict.text)}</p>'
 
 
-def _tile(tile: Tile) -> str:
-    state, sign = _state(tile.good)
+def _render_tile(tile: Tile) -> str:
+    state, sign = _status_style(tile.good)
     note = f"<small>{sign}{escape(tile.note)}</small>" if tile.note else ""
     return (
         f'<div class="tile{state}"><span>{escape(tile.name)}</span>'
@@ -153,7 +155,7 @@ def _tile(tile: Tile) -> str:
     )
 
 
-def _plot(plot: Plot) -> str:
+def _render_plot(plot: Plot) -> str:
     legend = "".join(
         f'<li><i class="c{color}"></i>{escape(name)}</li>' for name, color in plot.legend
     )
@@ -163,7 +165,7 @@ def _plot(plot: Plot) -> str:
     )
 
 
-def _table(table: DataTable) -> str:
+def _render_table(table: DataTable) -> str:
     head = "".join(f"<th scope=col>{escape(heading)}</th>" for heading in table.headings)
     rows = "".join(
         f"<tr{' class=bad' if number in table.bad else ''}><th scope=row>{escape(row[0])}</th>"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from trilith.worker.metrics.summary import together
-from trilith.worker.metrics.verdict import Verdict, verdict_on
+from trilith.worker.metrics.summary import combine_summaries
+from trilith.worker.metrics.verdict import Verdict, judge_job
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.progress import RunProgress
@@ -38,7 +38,7 @@ class Run:
     @property
     def verdict(self) -> Verdict:
         """Whether the model beats the baselines, with the likely cause if it does not."""
-        verdict, found = verdict_on(self.metrics), self.final.underperformance
+        verdict, found = judge_job(self.metrics), self.final.underperformance
         if found is None:
             return verdict
         return Verdict(verdict.good, f"{verdict.text} Likely cause: {found.cause}.")
@@ -52,7 +52,7 @@ class Point:
     metrics: MetricSummary
 
 
-def course(
+def windows_to_points(
     windows: list[WindowSummary], *, most: int = _MOST_POINTS, least: int = _LEAST_EXAMPLES
 ) -> list[Point]:
     """Merge adjacent metric windows into about `most` chart points of at least `least` examples each."""
@@ -66,30 +66,30 @@ def course(
     if len(groups) > 1 and sum(window.metrics.examples for window in groups[-1]) < wanted:
         last = groups.pop()
         groups[-1] += last
-    return [_point(group) for group in groups if group]
+    return [_merge_into_point(group) for group in groups if group]
 
 
-def _point(windows: list[WindowSummary]) -> Point:
+def _merge_into_point(windows: list[WindowSummary]) -> Point:
     middle_us = (windows[0].begin_us + windows[-1].end_us) / 2
-    return Point(middle_us / 1e6, together([window.metrics for window in windows]))
+    return Point(middle_us / 1e6, combine_summaries([window.metrics for window in windows]))
 
 
 class RunHistory:
     """A bounded, evenly spaced sample of a run's progress."""
 
     def __init__(self) -> None:
-        self._looks: list[RunProgress] = []
-        self._every = 1
+        self._samples: list[RunProgress] = []
+        self._stride = 1
         self._seen = 0
 
     def record(self, progress: RunProgress) -> None:
-        if self._seen % self._every == 0:
-            self._looks.append(progress)
+        if self._seen % self._stride == 0:
+            self._samples.append(progress)
         self._seen += 1
-        if len(self._looks) > _MOST_LOOKS:
-            self._looks = self._looks[::2]
-            self._every *= 2
+        if len(self._samples) > _MOST_LOOKS:
+            self._samples = self._samples[::2]
+            self._stride *= 2
 
     @property
-    def looks(self) -> tuple[RunProgress, ...]:
-        return tuple(self._looks)
+    def samples(self) -> tuple[RunProgress, ...]:
+        return tuple(self._samples)

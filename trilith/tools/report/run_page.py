@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 from trilith.base import formatting
 from trilith.base.units import format_duration
-from trilith.job.model_recipe import recipe_text
+from trilith.job.model_recipe import format_recipe
 from trilith.tools.report.page import DataTable, Page, Tile
 from trilith.tools.report.run_plots import run_plots
-from trilith.worker.metrics.loop_figures import SOURCE_HEADINGS, loop_figures, source_rows
+from trilith.worker.metrics.loop_figures import SOURCE_HEADINGS, loop_metrics, source_rows
 from trilith.worker.metrics.verdict import (
     CAPTION,
     HEADINGS,
@@ -61,14 +61,14 @@ def run_page(
             *_quarantine_table(run),
         ),
         metrics=tuple(
-            (name, shown(name, value))
+            (name, format_by_unit(name, value))
             for name, value in found.items()
             if isinstance(value, int | float)
             and not isinstance(value, bool)
             and (name != "event_ts_us" or run.record_us is None)  # simulated times mean nothing
         ),
         sources=(
-            ("The model recipe", recipe_text(run.final.recipe)),
+            ("The model recipe", format_recipe(run.final.recipe)),
             ("The job file", run.job_text),
         ),
     )
@@ -79,19 +79,27 @@ def run_tiles(run: Run) -> tuple[Tile, ...]:
     rejected = sum(final.quarantined.values())
     learned = final.examples - final.examples_before
     per_s = learned / final.elapsed_s if final.elapsed_s > 0 else None
-    own = _rate_tiles(run, total) if total.errors is None else _number_tiles(total, total.errors)
+    own = (
+        _classification_tiles(run, total)
+        if total.errors is None
+        else _regression_tiles(total, total.errors)
+    )
     return (
-        *(Tile(name.capitalize(), value, note) for name, value, note in loop_figures(final.loop)),
+        *(Tile(name.capitalize(), value, note) for name, value, note in loop_metrics(final.loop)),
         *_retrieval_tiles(run),
         *(own if run.metrics.spec.has_labels else ()),
-        Tile("Examples", f"{final.examples:,}", formatting.rate(per_s) if per_s else "trained on"),
+        Tile(
+            "Examples",
+            f"{final.examples:,}",
+            formatting.format_rate(per_s) if per_s else "trained on",
+        ),
         Tile(
             "Embeddings" if run.metrics.spec.has_labels else "Users and items",
             f"{final.rows:,}",
             f"{final.rows_admitted:,} admitted, {final.rows_expired:,} expired",
         ),
         Tile("Quarantined", f"{rejected:,}", "invalid records"),
-        *(Tile(name.capitalize(), value, "") for name, value in final.skew.shown()),
+        *(Tile(name.capitalize(), value, "") for name, value in final.skew.display_rows()),
     )
 
 
@@ -103,63 +111,65 @@ def _retrieval_tiles(run: Run) -> tuple[Tile, ...]:
     return (
         Tile(
             f"HR@{top.k}, all items",
-            formatting.metric(top.hit_rate),
-            f"± {formatting.metric(top.margin)}; recently popular: {formatting.metric(top.popular_hit_rate)}",
+            formatting.format_metric(top.hit_rate),
+            f"± {formatting.format_metric(top.margin)}; recently popular: {formatting.format_metric(top.popular_hit_rate)}",
             apart > 0 if abs(apart) > (top.difference_margin or 0.0) else None,
         ),
         Tile(
             f"NDCG@{top.k}, all items",
-            formatting.metric(top.ndcg),
-            f"recently popular: {formatting.metric(top.popular_ndcg)}",
+            formatting.format_metric(top.ndcg),
+            f"recently popular: {formatting.format_metric(top.popular_ndcg)}",
         ),
         Tile(
             f"Coverage@{top.k}",
-            formatting.metric(top.coverage, 3),
-            f"in {top.requests:,} requests; recently popular: {formatting.metric(top.popular_coverage, 3)}",
+            formatting.format_metric(top.coverage, 3),
+            f"in {top.requests:,} requests; recently popular: {formatting.format_metric(top.popular_coverage, 3)}",
         ),
     )
 
 
-def _rate_tiles(run: Run, total: MetricSummary) -> tuple[Tile, ...]:
+def _classification_tiles(run: Run, total: MetricSummary) -> tuple[Tile, ...]:
     return (
         Tile(
             "Log loss",
-            formatting.metric(total.log_loss),
-            f"base-rate baseline: {formatting.metric(total.base_rate_log_loss)}",
+            formatting.format_metric(total.log_loss),
+            f"base-rate baseline: {formatting.format_metric(total.base_rate_log_loss)}",
             None if total.normalized_entropy is None else total.normalized_entropy < 1,
         ),
         Tile(
             "Normalized entropy",
-            formatting.metric(total.normalized_entropy),
+            formatting.format_metric(total.normalized_entropy),
             "log loss / baseline log loss",
         ),
         *freshness_tile(run),
-        *_order_tiles(run, total),
+        *_ranking_tiles(run, total),
         Tile(
             "Calibration",
-            formatting.metric(total.calibration, 3),
+            formatting.format_metric(total.calibration, 3),
             "1 is perfect",
             None if total.calibration is None else abs(total.calibration - 1) <= _CALIBRATED_WITHIN,
         ),
     )
 
 
-def _number_tiles(total: MetricSummary, errors: NumberErrors) -> tuple[Tile, ...]:
-    mean, share = total.click_rate or 0.0, total.share_of_baseline
+def _regression_tiles(total: MetricSummary, errors: NumberErrors) -> tuple[Tile, ...]:
+    mean, share = total.click_rate or 0.0, total.relative_loss
     return (
         Tile(
             "Root mean squared error",
-            formatting.amount(errors.rmse),
-            f"mean baseline: {formatting.amount(errors.of_baseline(mean))}",
+            formatting.format_amount(errors.rmse),
+            f"mean baseline: {formatting.format_amount(errors.baseline_rmse(mean))}",
             None if share is None else share < 1,
         ),
         Tile(
-            "Mean absolute error", formatting.amount(errors.mean_absolute), "in units of the label"
+            "Mean absolute error",
+            formatting.format_amount(errors.mean_absolute),
+            "in units of the label",
         ),
         Tile(
             "Mean prediction",
-            formatting.amount(total.mean_prediction),
-            f"mean label: {formatting.amount(mean)}",
+            formatting.format_amount(total.mean_prediction),
+            f"mean label: {formatting.format_amount(mean)}",
         ),
     )
 
@@ -173,59 +183,62 @@ def freshness_tile(run: Run) -> list[Tile]:
     return [
         Tile(
             f"Gain from {age} freshness",
-            formatting.metric(freshness.gain),
-            f"log loss; frozen {age}: {formatting.metric(freshness.frozen.log_loss)}",
+            formatting.format_metric(freshness.gain),
+            f"log loss; frozen {age}: {formatting.format_metric(freshness.frozen.log_loss)}",
         )
     ]
 
 
-def _order_tiles(run: Run, total: MetricSummary) -> list[Tile]:
+def _ranking_tiles(run: Run, total: MetricSummary) -> list[Tile]:
     """Return report tiles for AUC and ranking metrics, with the popularity baseline if measured."""
-    ranking, plain = run.metrics.ranking(), run.metrics.plain_order()
+    ranking, plain = run.metrics.ranking(), run.metrics.popular_baseline()
     if plain is None:
-        tiles = [Tile("AUC", formatting.metric(total.auc), "random: 0.5")]
+        tiles = [Tile("AUC", formatting.format_metric(total.auc), "random: 0.5")]
     else:
-        tiles = [_beside("AUC", total.auc, plain.rule, plain.auc)]
+        tiles = [_baseline_tile("AUC", total.auc, plain.rule, plain.auc)]
     if ranking is None:
         return tiles
-    others = (
-        f"NDCG@{ranking.k} {formatting.metric(ranking.ndcg)}, MRR {formatting.metric(ranking.mrr)}"
-    )
+    others = f"NDCG@{ranking.k} {formatting.format_metric(ranking.ndcg)}, MRR {formatting.format_metric(ranking.mrr)}"
     name = "GAUC, within impressions"
     if plain is None:
-        return [*tiles, Tile(name, formatting.metric(ranking.gauc), others)]
+        return [*tiles, Tile(name, formatting.format_metric(ranking.gauc), others)]
     return [
         *tiles,
-        _beside(name, ranking.gauc, plain.rule, plain.gauc),
+        _baseline_tile(name, ranking.gauc, plain.rule, plain.gauc),
         Tile(
             f"NDCG@{ranking.k}",
-            formatting.metric(ranking.ndcg),
-            f"MRR {formatting.metric(ranking.mrr)}",
+            formatting.format_metric(ranking.ndcg),
+            f"MRR {formatting.format_metric(ranking.mrr)}",
         ),
     ]
 
 
-def _beside(name: str, own: float | None, rule: str, other: float | None) -> Tile:
+def _baseline_tile(name: str, own: float | None, rule: str, other: float | None) -> Tile:
     is_better = None if own is None or other is None else own > other
-    return Tile(name, formatting.metric(own), f"by {rule}: {formatting.metric(other)}", is_better)
+    return Tile(
+        name,
+        formatting.format_metric(own),
+        f"by {rule}: {formatting.format_metric(other)}",
+        is_better,
+    )
 
 
 def _subtitle(run: Run) -> str:
     retrieval = run.metrics.retrieval
     windows = run.metrics.windows() or ([] if retrieval is None else retrieval.windows())
     total = run.metrics.totals()
-    text = f"Trained on {formatting.count(run.final.examples, 'example')}"
+    text = f"Trained on {formatting.format_count(run.final.examples, 'example')}"
     if total.errors is None and total.click_rate is not None:
         text += f", {100 * total.click_rate:.3g} % of them positive"
     if windows and run.record_us is None:
-        text += f"; events from {_day(windows[0].begin_us)} to {_day(run.final.event_ts_us)}"
+        text += f"; events from {_format_day(windows[0].begin_us)} to {_format_day(run.final.event_ts_us)}"
     if not run.metrics.spec.has_labels:
         return f"{text}. A sample of the events was predicted before it was trained on."
     how = describe_served(run.metrics) or "Each example was predicted before it was trained on."
     return f"{text}. {how}"
 
 
-def _day(ts_us: int) -> str:
+def _format_day(ts_us: int) -> str:
     return datetime.fromtimestamp(ts_us / 1e6, UTC).strftime("%-d %b %Y")
 
 
@@ -243,11 +256,11 @@ def _label_table(run: Run) -> list[DataTable]:
 def _group_tables(run: Run) -> list[DataTable]:
     tables = []
     for column in run.metrics.spec.group_by:
-        groups = run.metrics.groups(column)
+        groups = run.metrics.metrics_by_group(column)
         worse = frozenset(
             number
             for number, metrics in enumerate(groups.values())
-            if metrics.share_of_baseline is not None and metrics.share_of_baseline >= 1
+            if metrics.relative_loss is not None and metrics.relative_loss >= 1
         )
         guess = "rate" if run.metrics.totals().errors is None else "mean"
         headings = _GROUP_HEADINGS if guess == "rate" else _NUMBER_HEADINGS
@@ -271,20 +284,20 @@ def _group_tables(run: Run) -> list[DataTable]:
 def _group_row(metrics: MetricSummary) -> tuple[str, ...]:
     errors, mean = metrics.errors, metrics.click_rate
     if errors is not None and mean is not None:
-        found = (mean, metrics.mean_prediction, errors.rmse, errors.of_baseline(mean))
+        found = (mean, metrics.mean_prediction, errors.rmse, errors.baseline_rmse(mean))
         return (
             f"{metrics.examples:,}",
-            *map(formatting.amount, found),
-            formatting.amount(errors.mean_absolute),
+            *map(formatting.format_amount, found),
+            formatting.format_amount(errors.mean_absolute),
         )
     return (
         f"{metrics.examples:,}",
-        formatting.metric(metrics.click_rate, 3),
-        formatting.metric(metrics.log_loss),
-        formatting.metric(metrics.base_rate_log_loss),
-        formatting.metric(metrics.normalized_entropy, 3),
-        formatting.metric(metrics.auc),
-        formatting.metric(metrics.calibration, 3),
+        formatting.format_metric(metrics.click_rate, 3),
+        formatting.format_metric(metrics.log_loss),
+        formatting.format_metric(metrics.base_rate_log_loss),
+        formatting.format_metric(metrics.normalized_entropy, 3),
+        formatting.format_metric(metrics.auc),
+        formatting.format_metric(metrics.calibration, 3),
     )
 
 
@@ -303,12 +316,12 @@ def _quarantine_table(run: Run) -> list[DataTable]:
     return [DataTable("Quarantined", caption, ("reason", "records"), rows)]
 
 
-def shown(name: str, value: object) -> str:
+def format_by_unit(name: str, value: object) -> str:
     """Format a value according to the unit suffix of its name."""
     if value is None:
         return formatting.UNKNOWN
     if isinstance(value, int):
-        return formatting.instant(value) if name.endswith("_ts_us") else f"{value:,}"
+        return formatting.format_timestamp(value) if name.endswith("_ts_us") else f"{value:,}"
     if not isinstance(value, float):
         return str(value)
     if name.endswith("_per_s"):

@@ -6,10 +6,10 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from trilith.base.units import format_duration
-from trilith.tools.report.charts import Level, LineChart, Series
+from trilith.tools.report.charts import LineChart, ReferenceLine, Series
 from trilith.tools.report.page import Plot
-from trilith.tools.report.run import course
-from trilith.worker.metrics.traffic import Traffic, combined
+from trilith.tools.report.run import windows_to_points
+from trilith.worker.metrics.traffic import Traffic, combine_traffic
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -34,7 +34,7 @@ _MOST_STEPS = 60
 
 def run_plots(run: Run) -> tuple[Plot, ...]:
     """Return a run's plots, most important first, omitting plots with too little data."""
-    points = course(run.metrics.windows())
+    points = windows_to_points(run.metrics.windows())
     plots = loop_plots(run) + _retrieval_plots(run)
     if len(points) >= _LEAST_POINTS and points[0].metrics.errors is not None:
         plots += [_error_plot(run, points), _mean_plot(run, points)]
@@ -59,7 +59,7 @@ def loop_plots(run: Run) -> list[Plot]:
     points, times, held = {}, [], Traffic()
     for start_s, traffic in earnings.periods(complete=True):
         times.append(start_s)
-        if (held := combined([held, traffic])).requests >= least:
+        if (held := combine_traffic([held, traffic])).requests >= least:
             points[(times[0] + start_s) / 2], times, held = held, [], Traffic()
     plots = []
     for name, meaning in (
@@ -75,7 +75,7 @@ def loop_plots(run: Run) -> list[Plot]:
             chart = LineChart(
                 label, "event time, UTC", label, (line,), "{:.4f}", from_zero=True, x_is_time=True
             )
-            plots.append(Plot.of(label.capitalize(), meaning, chart))
+            plots.append(Plot.from_chart(label.capitalize(), meaning, chart))
     return plots
 
 
@@ -98,45 +98,49 @@ def _retrieval_plots(run: Run) -> list[Plot]:
         others = [getattr(window.summary, f"popular_{name}") for window in points]
         popular = Series("recently popular", xs, others, 1, dashed=True)
         plots.append(
-            Plot.of(
+            Plot.from_chart(
                 f"{title} over all items",
                 f"{meaning}; higher is better. Each point has about {requests // len(points):,} "
                 "sampled events, which were predicted before they were trained on.",
-                _over_time(run, f"{title} by event time", title, (popular, model)),
+                _time_chart(run, f"{title} by event time", title, (popular, model)),
             )
         )
     return plots
 
 
 def _log_loss_plot(run: Run, points: Sequence[Point]) -> Plot:
-    model = _series("model", run, points, lambda metrics: metrics.log_loss, 0)
-    rate = _series("base-rate baseline", run, points, lambda metrics: metrics.base_rate_log_loss, 1)
-    return Plot.of(
+    model = _metric_series("model", run, points, lambda metrics: metrics.log_loss, 0)
+    rate = _metric_series(
+        "base-rate baseline", run, points, lambda metrics: metrics.base_rate_log_loss, 1
+    )
+    return Plot.from_chart(
         "Log loss against the base-rate baseline",
         "Each example is predicted before it is trained on; lower is better. The dashed line is the "
         "loss of predicting each point's positive rate, which is known only in hindsight.",
-        _over_time(run, "Log loss by event time", "log loss", (rate, model)),
+        _time_chart(run, "Log loss by event time", "log loss", (rate, model)),
     )
 
 
 def _error_plot(run: Run, points: Sequence[Point]) -> Plot:
-    model = _series("model", run, points, _rmse, 0)
-    mean = _series("mean baseline", run, points, _rmse_of_baseline, 1)
-    return Plot.of(
+    model = _metric_series("model", run, points, _rmse, 0)
+    mean = _metric_series("mean baseline", run, points, _rmse_of_baseline, 1)
+    return Plot.from_chart(
         "Error against the mean baseline",
         "Root mean squared error; each example is predicted before it is trained on. The dashed line "
         "is the error of predicting each point's mean label, which is known only in hindsight.",
-        _over_time(run, "Error by event time", "RMSE", (mean, model)),
+        _time_chart(run, "Error by event time", "RMSE", (mean, model)),
     )
 
 
 def _mean_plot(run: Run, points: Sequence[Point]) -> Plot:
-    model = _series("mean prediction", run, points, lambda metrics: metrics.mean_prediction, 0)
-    labels = _series("mean label", run, points, lambda metrics: metrics.click_rate, 1)
-    return Plot.of(
+    model = _metric_series(
+        "mean prediction", run, points, lambda metrics: metrics.mean_prediction, 0
+    )
+    labels = _metric_series("mean label", run, points, lambda metrics: metrics.click_rate, 1)
+    return Plot.from_chart(
         "Mean prediction and mean label",
         "A gap between the lines means that the model predicts too high or too low.",
-        _over_time(run, "Means by event time", "label", (labels, model)),
+        _time_chart(run, "Means by event time", "label", (labels, model)),
     )
 
 
@@ -147,7 +151,7 @@ def _rmse(metrics: MetricSummary) -> float | None:
 def _rmse_of_baseline(metrics: MetricSummary) -> float | None:
     if metrics.errors is None or metrics.click_rate is None:
         return None
-    return metrics.errors.of_baseline(metrics.click_rate)
+    return metrics.errors.baseline_rmse(metrics.click_rate)
 
 
 def freshness_plot(run: Run) -> list[Plot]:
@@ -156,7 +160,7 @@ def freshness_plot(run: Run) -> list[Plot]:
     if freshness is None:
         return []
     both = [
-        course(
+        windows_to_points(
             [pair[which] for pair in freshness.windows], most=_MOST_COMPARED, least=_LEAST_COMPARED
         )
         for which in range(2)
@@ -164,35 +168,41 @@ def freshness_plot(run: Run) -> list[Plot]:
     if len(both[0]) < _LEAST_POINTS:
         return []
     age = format_duration(freshness.frozen_s)
-    live = _series("live", run, both[0], lambda metrics: metrics.log_loss, 0)
-    frozen = _series(f"frozen {age} before", run, both[1], lambda metrics: metrics.log_loss, 3)
+    live = _metric_series("live", run, both[0], lambda metrics: metrics.log_loss, 0)
+    frozen = _metric_series(
+        f"frozen {age} before", run, both[1], lambda metrics: metrics.log_loss, 3
+    )
     return [
-        Plot.of(
+        Plot.from_chart(
             f"Gain from {age} of freshness",
             f"The same {freshness.live.examples:,} examples, predicted by the live model and by a copy "
             f"frozen {age} of event time earlier. The gap is the cost of a stale model.",
-            _over_time(run, "Log loss, live and frozen", "log loss", (frozen, live)),
+            _time_chart(run, "Log loss, live and frozen", "log loss", (frozen, live)),
         )
     ]
 
 
 def _auc_plot(run: Run, points: Sequence[Point]) -> Plot:
-    model = _series("model", run, points, lambda metrics: metrics.auc, 0)
-    return Plot.of(
+    model = _metric_series("model", run, points, lambda metrics: metrics.auc, 0)
+    return Plot.from_chart(
         "AUC",
         "The probability that a positive example scores above a negative one. Random scores give 0.5.",
-        _over_time(run, "AUC by event time", "AUC", (model,)),
+        _time_chart(run, "AUC by event time", "AUC", (model,)),
     )
 
 
 def _calibration_plot(run: Run, points: Sequence[Point]) -> Plot:
-    model = _series("model", run, points, lambda metrics: metrics.calibration, 0)
-    return Plot.of(
+    model = _metric_series("model", run, points, lambda metrics: metrics.calibration, 0)
+    return Plot.from_chart(
         "Calibration",
         "Sum of predictions divided by positives. Above 1 the model overpredicts, and below 1 it "
         "underpredicts.",
-        _over_time(
-            run, "Calibration by event time", "predicted / observed", (model,), Level(1.0, "")
+        _time_chart(
+            run,
+            "Calibration by event time",
+            "predicted / observed",
+            (model,),
+            ReferenceLine(1.0, ""),
         ),
     )
 
@@ -204,7 +214,7 @@ def rows_plot(history: Sequence[RunProgress]) -> Plot:
         admitted, expired = [p.rows_admitted for p in history], [p.rows_expired for p in history]
         lines.append(Series("admitted so far", times, admitted, 2))
         lines.append(Series("expired so far", times, expired, 1))
-    return Plot.of(
+    return Plot.from_chart(
         "Embeddings",
         "Each ID has an embedding from its admission until it expires.",
         LineChart(
@@ -220,7 +230,7 @@ def rows_plot(history: Sequence[RunProgress]) -> Plot:
 
 def speed_plot(history: Sequence[RunProgress]) -> Plot:
     # Skip the final sample, which adds all unreported examples at once.
-    steps = list(pairwise(_apart([look for look in history if not look.finished])))
+    steps = list(pairwise(_downsample_history([look for look in history if not look.finished])))
     speed = Series(
         "examples per second",
         [other.elapsed_s for _, other in steps],
@@ -230,7 +240,7 @@ def speed_plot(history: Sequence[RunProgress]) -> Plot:
         ],
         0,
     )
-    return Plot.of(
+    return Plot.from_chart(
         "Speed",
         "Examples read, predicted and trained on per second.",
         LineChart(
@@ -239,7 +249,7 @@ def speed_plot(history: Sequence[RunProgress]) -> Plot:
     )
 
 
-def _apart(history: Sequence[RunProgress]) -> list[RunProgress]:
+def _downsample_history(history: Sequence[RunProgress]) -> list[RunProgress]:
     """Downsample the progress history to at most about _MOST_STEPS samples."""
     least_s = history[-1].elapsed_s / _MOST_STEPS if history else 0.0
     found: list[RunProgress] = []
@@ -249,7 +259,7 @@ def _apart(history: Sequence[RunProgress]) -> list[RunProgress]:
     return found
 
 
-def _series(
+def _metric_series(
     name: str,
     run: Run,
     points: Sequence[Point],
@@ -261,8 +271,8 @@ def _series(
     return Series(name, xs, [of(point.metrics) for point in points], color, dashed=color == 1)
 
 
-def _over_time(
-    run: Run, label: str, y_label: str, series: tuple[Series, ...], *levels: Level
+def _time_chart(
+    run: Run, label: str, y_label: str, series: tuple[Series, ...], *levels: ReferenceLine
 ) -> LineChart:
     """Return a chart over event time, or over the record count if the stream has no event times."""
     timed = run.record_us is None

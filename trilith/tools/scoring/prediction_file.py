@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from trilith.cluster.errors import RunError
-from trilith.tools.replacing import replacing
+from trilith.tools.replacing import atomic_replace
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -43,11 +43,11 @@ class _CsvWriter:
         self.write({name: [name] for name in columns})
 
     def write(self, rows: Rows) -> None:
-        lines = zip(*(map(_cell, values) for values in rows.values()), strict=True)
+        lines = zip(*(map(_format_csv_field, values) for values in rows.values()), strict=True)
         self._file.writelines(",".join(cells) + "\n" for cells in lines)
 
 
-def _cell(value: object) -> str:
+def _format_csv_field(value: object) -> str:
     """Return a value as a CSV field. Text that looks like a formula gets a leading apostrophe."""
     if not isinstance(value, str):
         return "" if value is None else str(value)
@@ -89,7 +89,7 @@ SUFFIXES = (*_TEXT, ".parquet")
 
 
 @contextmanager
-def prediction_file(name: str, columns: Mapping[str, pa.DataType]) -> Iterator[PredictionWriter]:
+def open_predictions(name: str, columns: Mapping[str, pa.DataType]) -> Iterator[PredictionWriter]:
     """Yield a writer whose file appears atomically once it is complete. Raises RunError on write errors.
 
     `name` ends with one of SUFFIXES, or is "-" for CSV on standard output.
@@ -100,7 +100,7 @@ def prediction_file(name: str, columns: Mapping[str, pa.DataType]) -> Iterator[P
         return
     path = Path(name)
     try:
-        with replacing(path) as unfinished:
+        with atomic_replace(path) as unfinished:
             if path.suffix == ".parquet":
                 writer = _ParquetWriter(unfinished, columns)
                 yield writer

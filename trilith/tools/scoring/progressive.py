@@ -10,10 +10,10 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.sources.parts import FilePart
-from trilith.ingest.sources.passes import name_in_source
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream, live, preview
-from trilith.ps.stream import stage_of, title_of
-from trilith.tools.scoring.prediction_file import prediction_file
+from trilith.ingest.sources.passes import strip_pass_suffix
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live, close_stream, preview
+from trilith.ps.stream import display_name, split_stage
+from trilith.tools.scoring.prediction_file import open_predictions
 from trilith.tools.scoring.regrouping import Spill
 from trilith.tools.scoring.score import ITEM, RECORD, REJECTED, SORTED_AT_ONCE, ScoreCounts
 
@@ -62,7 +62,7 @@ class ProgressivePredictions:
         self._sorts_source = getattr(settings.source, "order_by", None) is not None
         self._sorts_history = getattr(history, "order_by", None) is not None
         self._source = plan.source
-        self._answers = plan.examples.answers
+        self._prediction_columns = plan.examples.output_names
         self._has_items = plan.examples.explode is not None
         self._spill = Spill(folder)
         self._lock = threading.Lock()
@@ -93,38 +93,38 @@ class ProgressivePredictions:
         """Write the file after training has ended, and return its counts. Raises RunError."""
         self._spill_pending()
         partitions = self._source.partitions()
-        titles = {*self._titles, *map(_title, partitions)}
-        has_partitions = len(titles) > 1 or live(self._source) is not None
+        titles = {*self._titles, *map(_file_display_name, partitions)}
+        has_partitions = len(titles) > 1 or as_live(self._source) is not None
         columns: dict[str, pa.DataType] = {
             **({PARTITION: pa.string()} if has_partitions else {}),
             RECORD: pa.int64(),
             **({ITEM: pa.int32()} if self._has_items else {}),
-            **dict.fromkeys(self._answers, pa.float32()),
+            **dict.fromkeys(self._prediction_columns, pa.float32()),
             REJECTED: pa.string(),
         }
         counts = ScoreCounts()
-        with prediction_file(name, columns) as writer:
+        with open_predictions(name, columns) as writer:
             for unsorted in self._spill.drain():
-                batch = _in_order(unsorted)
+                batch = _sort_and_deduplicate(unsorted)
                 reasons = batch.column(REJECTED)
                 counts.records += len(np.unique(batch.column(RECORD).to_numpy()))
                 counts.predictions += reasons.null_count
                 counts.rejected.update(map(str, reasons.drop_null().to_pylist()))
                 for begin in range(0, batch.num_rows, DEFAULT_CHUNK_ROWS):
                     part = batch.slice(begin, DEFAULT_CHUNK_ROWS)
-                    writer.write({name: _values(part.column(name)) for name in columns})
+                    writer.write({name: _to_python_values(part.column(name)) for name in columns})
         return counts
 
     def _spill_pending(self) -> None:
         by_partition: dict[str, list[_Rows]] = {}
         for rows in self._pending:
-            by_partition.setdefault(name_in_source(rows.partition), []).append(rows)
+            by_partition.setdefault(strip_pass_suffix(rows.partition), []).append(rows)
         self._pending, self._pending_rows = [], 0
         for partition, parts in by_partition.items():
             self._spill_partition(partition, parts)
 
     def _spill_partition(self, partition: str, parts: list[_Rows]) -> None:
-        numbering, width = self._numbering(partition), len(self._answers)
+        numbering, width = self._get_numbering(partition), len(self._prediction_columns)
         offsets = np.concatenate([part.offsets for part in parts])
         records, drawn = np.divmod(offsets, self._offsets_per_record)
         if numbering.order is not None:
@@ -142,12 +142,12 @@ class ProgressivePredictions:
                 values[rows] = part.predictions.reshape(-1, width)
         batch = pa.RecordBatch.from_pydict(
             {
-                PARTITION: pa.repeat(_title(partition), len(offsets)),
+                PARTITION: pa.repeat(_file_display_name(partition), len(offsets)),
                 RECORD: pa.array(records, pa.int64()),
                 ITEM: pa.array(items, pa.int32(), mask=items == _NO_ITEM),
                 **{
                     name: pa.array(values[:, label], mask=np.isnan(values[:, label]))
-                    for label, name in enumerate(self._answers)
+                    for label, name in enumerate(self._prediction_columns)
                 },
                 REJECTED: pa.array(reasons, pa.string()),
             }
@@ -157,19 +157,19 @@ class ProgressivePredictions:
         files = (numbering.title << _PARTITION_SHIFT) + records[real] // SORTED_AT_ONCE
         self._spill.add(batch.take(arrow_array(real)), files)
 
-    def _numbering(self, partition: str) -> _Numbering:
+    def _get_numbering(self, partition: str) -> _Numbering:
         if partition not in self._numberings:
-            title = _title(partition)
+            title = _file_display_name(partition)
             if title not in self._titles:
-                for name in (*map(_title, self._source.partitions()), title):
+                for name in (*map(_file_display_name, self._source.partitions()), title):
                     self._titles.setdefault(name, len(self._titles))
-            first = FilePart.named(partition).first
-            found = _Numbering(self._titles[title], first, self._order(partition))
+            first = FilePart.from_name(partition).first
+            found = _Numbering(self._titles[title], first, self._record_order(partition))
             self._numberings[partition] = found
         return self._numberings[partition]
 
-    def _order(self, partition: str) -> I64 | None:
-        stage = stage_of(partition)
+    def _record_order(self, partition: str) -> I64 | None:
+        stage = split_stage(partition)
         is_history = stage is not None and stage[0] == "history"
         if not (self._sorts_history if is_history else self._sorts_source):
             return None
@@ -180,12 +180,12 @@ class ProgressivePredictions:
             close_stream(chunks)
 
 
-def _title(partition: str) -> str:
+def _file_display_name(partition: str) -> str:
     """Return a partition's display name, which is the same for all record ranges of a file."""
-    return title_of(FilePart.named(partition).file)
+    return display_name(FilePart.from_name(partition).file)
 
 
-def _in_order(batch: pa.RecordBatch) -> pa.RecordBatch:
+def _sort_and_deduplicate(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Sort rows by record and item. If a rollback made the run score an example again, keep the last row."""
     records = batch.column(RECORD).to_numpy()
     items = batch.column(ITEM).fill_null(_NO_ITEM).to_numpy()
@@ -194,7 +194,7 @@ def _in_order(batch: pa.RecordBatch) -> pa.RecordBatch:
     return batch.take(arrow_array(order[is_last]))
 
 
-def _values(column: ArrowArray) -> list[Any]:
+def _to_python_values(column: ArrowArray) -> list[Any]:
     if column.type == pa.float32():
         # Convert via strings, which use the fewest digits that identify each float32.
         return list(column.cast(pa.string()).cast(pa.float64()).to_pylist())

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.assembly.assemble import select
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.assembly.explode import LABEL
 from trilith.model.batch import Batch
@@ -71,10 +71,10 @@ class ExampleReader:
         available: The columns of the first records. has: Returns whether any record has a column.
         """
         self._features = examples.features
-        self.answers = examples.answers
+        self.answers = examples.output_names
         self._now_us = now_us
         self._has_real_dates = trained_until_us >= _YEAR_1990_US
-        self._explode = _without_clicks(examples, available)
+        self._explode = _unlabeled_explode_spec(examples, available)
         statistics = self._features.statistics
         self._needs_slates = statistics is not None and statistics.depend_on_slate
         wanted = self._features.slate_columns if self._needs_slates else ()
@@ -104,9 +104,9 @@ class ExampleReader:
         """Return a uint64 key for each record. Records of the same slate have the same key."""
         return self._features.slate_keys(columns)
 
-    def examples_of(self, chunk: EventChunk) -> ScoringExamples:
+    def build_examples(self, chunk: EventChunk) -> ScoringExamples:
         """Build scoring examples from records that form complete slates. Raises FeatureError."""
-        times, mistimed = self._times(chunk.columns)
+        times, mistimed = self._read_times(chunk.columns)
         columns, rows = chunk.columns, np.arange(chunk.columns.num_rows)
         without: dict[int, str] = {}
         unusable: dict[int, str] = {}
@@ -142,14 +142,14 @@ class ExampleReader:
             rows=rows,
             items=np.arange(len(rows)) - np.searchsorted(rows, rows),
             event_ts_us=times,
-            batch=select(batch, usable) if unusable or slates is not None else batch,
+            batch=select_rows(batch, usable) if unusable or slates is not None else batch,
             usable=usable,
             unusable=unusable,
             without=without,
             slates=slates,
         )
 
-    def _times(self, columns: pa.RecordBatch) -> tuple[I64, dict[int, str]]:
+    def _read_times(self, columns: pa.RecordBatch) -> tuple[I64, dict[int, str]]:
         """Return each row's time as int64[n], and the rejection reasons of rows with invalid times."""
         now = np.full(columns.num_rows, self._now_us, dtype=np.int64)
         if self._event_time is None:
@@ -162,7 +162,7 @@ class ExampleReader:
         return times, {row: found.reason for row, found in rows.rejections.items()}
 
 
-def _without_clicks(examples: ExampleSpec, available: Sequence[str]) -> ExplodeSpec | None:
+def _unlabeled_explode_spec(examples: ExampleSpec, available: Sequence[str]) -> ExplodeSpec | None:
     """Return the rule that expands list columns into one unlabeled example per item, or None if unneeded."""
     spec = examples.explode
     if spec is None or next(iter(spec.lists.values())) not in available:

@@ -13,9 +13,9 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.cluster.errors import RunError
-from trilith.ingest.arrow import arrow_array, concatenated, encoded
+from trilith.ingest.arrow import arrow_array, concat_batches, serialize
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk
-from trilith.model.columns.arrow import plain
+from trilith.model.columns.arrow import simplify
 from trilith.model.features.slates import run_bounds
 from trilith.ps.stream import Span
 
@@ -44,7 +44,7 @@ class Spill:
             return
         order = np.argsort(numbers, kind="stable")
         for begin, end in pairwise(run_bounds(numbers[order]).tolist()):
-            data = encoded(rows.take(arrow_array(order[begin:end])))
+            data = serialize(rows.take(arrow_array(order[begin:end])))
             try:
                 with (self._folder / str(numbers[order[begin]])).open("ab") as file:
                     file.write(data)
@@ -61,10 +61,10 @@ class Spill:
             path.unlink()
             while data.tell() < data.size():
                 batches += pa.ipc.open_stream(data)
-            yield concatenated(batches)
+            yield concat_batches(batches)
 
 
-def whole_slates(
+def regroup_by_slate(
     chunks: Iterable[EventChunk], slate_keys: Callable[[pa.RecordBatch], U64], spill: Spill
 ) -> Iterator[EventChunk]:
     """Regroup records into chunks that contain only complete slates. Input order is not preserved."""
@@ -72,7 +72,7 @@ def whole_slates(
     for chunk in chunks:
         columns = chunk.columns
         rows = pa.RecordBatch.from_arrays(
-            [*map(plain, columns.columns), arrow_array(chunk.offsets)],
+            [*map(simplify, columns.columns), arrow_array(chunk.offsets)],
             names=[*columns.schema.names, _OFFSET],
         )
         spill.add(rows, (slate_keys(columns) % np.uint64(_FILES)).astype(np.int64))

@@ -13,9 +13,9 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
-from trilith.model.columns.canonical import text_of
+from trilith.model.columns.canonical import as_string
 from trilith.model.columns.values import python_value
-from trilith.tools.scoring.regrouping import Spill, whole_slates
+from trilith.tools.scoring.regrouping import Spill, regroup_by_slate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -40,7 +40,7 @@ class ScoreCounts:
     rejected: Counter[str] = field(default_factory=Counter)
 
 
-def columns_of(reader: ExampleReader, keep: Sequence[str]) -> dict[str, pa.DataType]:
+def output_columns(reader: ExampleReader, keep: Sequence[str]) -> dict[str, pa.DataType]:
     """Return the output columns and their types. `keep` lists input columns to copy as strings."""
     return {
         RECORD: pa.int64(),
@@ -65,12 +65,12 @@ def score_records(
     done.
     """
     counts = ScoreCounts()
-    types = columns_of(reader, keep)
+    types = output_columns(reader, keep)
 
-    def scored(whole: Iterable[EventChunk]) -> Iterator[tuple[I64, dict[str, list[Any]]]]:
+    def score_chunks(whole: Iterable[EventChunk]) -> Iterator[tuple[I64, dict[str, list[Any]]]]:
         for chunk in whole:
-            examples = reader.examples_of(chunk) if len(chunk.offsets) else None
-            records, rows = _rows(chunk, examples, reader.answers, scorer, keep)
+            examples = reader.build_examples(chunk) if len(chunk.offsets) else None
+            records, rows = _score_chunk(chunk, examples, reader.answers, scorer, keep)
             counts.records += len(chunk.offsets) + len(chunk.rejected) + chunk.skipped
             counts.predictions += rows[REJECTED].count(None)
             counts.rejected.update(reason for reason in rows[REJECTED] if reason is not None)
@@ -79,14 +79,14 @@ def score_records(
                 on_progress(counts.records)
 
     if not reader.slate_columns:
-        for _, rows in scored(chunks):
+        for _, rows in score_chunks(chunks):
             writer.write(rows)
         return counts
     # Predictions are held as float64, which keeps their short decimal form.
     schema = pa.schema(types | dict.fromkeys(reader.answers, pa.float64()))
     with TemporaryDirectory(prefix="trilith-") as folder:
         unscored, unsorted = Spill(Path(folder, "records")), Spill(Path(folder, "predictions"))
-        for records, rows in scored(whole_slates(chunks, reader.slate_keys, unscored)):
+        for records, rows in score_chunks(regroup_by_slate(chunks, reader.slate_keys, unscored)):
             batch = pa.RecordBatch.from_pydict(rows, schema).append_column("", arrow_array(records))
             unsorted.add(batch, records // SORTED_AT_ONCE)
         for batch in unsorted.drain():
@@ -97,7 +97,7 @@ def score_records(
     return counts
 
 
-def _rows(
+def _score_chunk(
     chunk: EventChunk,
     examples: ScoringExamples | None,
     answers: Sequence[str],
@@ -131,11 +131,11 @@ def _rows(
     for label, name in enumerate(answers):
         rows[name] = [float(predicted[at][label]) if at in predicted else None for at in order]
     for name in keep:
-        texts = _texts(chunk, name) if examples is not None else []
+        texts = _column_as_strings(chunk, name) if examples is not None else []
         rows[name] = [None if (row := found[at][1]) is None else texts[row] for at in order]
     return records[order], rows
 
 
-def _texts(chunk: EventChunk, name: str) -> list[str | None]:
+def _column_as_strings(chunk: EventChunk, name: str) -> list[str | None]:
     values = map(python_value, chunk.columns.column(name))
-    return [str(value) if isinstance(value, list | dict) else text_of(value) for value in values]
+    return [str(value) if isinstance(value, list | dict) else as_string(value) for value in values]

@@ -44,7 +44,7 @@ class StoredScorer:
 
     def score(self, examples: ScoringExamples) -> F32:
         self.last = self._predictor.predict_examples(examples.batch, examples.slates)
-        return _scores(self.last)
+        return _response_scores(self.last)
 
 
 class ServedScorer:
@@ -56,46 +56,48 @@ class ServedScorer:
         self._client = client
         features = plan.examples.features
         self._fields = sorted(input_fields(features))
-        self._requested = features.request_columns
-        self._clocks = [feature.name for feature in features.with_fids if feature.reads == "time"]
+        self._request_columns = features.request_columns
+        self._time_features = [
+            feature.name for feature in features.fid_features if feature.reads == "time"
+        ]
         served = client.get_model()
         if {field.name for field in served.features} != set(self._fields):
             raise WrongModelError(
                 f"{plan.name} with columns {', '.join(self._fields)}", repr(served.name)
             )
         self.newest_event_ts_us = served.newest_event_ts_us
-        self._most = served.max_candidates
+        self._max_candidates = served.max_candidates
         self._model = served.name
 
     def score(self, examples: ScoringExamples) -> F32:
         if examples.slates is None:
             parts = [
-                alike[begin : begin + self._most]
-                for alike in self._alike(examples)
-                for begin in range(0, len(alike), self._most)
+                alike[begin : begin + self._max_candidates]
+                for alike in self._group_by_time_features(examples)
+                for begin in range(0, len(alike), self._max_candidates)
             ]
         else:
             parts = np.split(np.arange(len(examples.usable)), examples.slates[1:-1])
-        scores = np.concatenate([self._request(examples, part) for part in parts])
+        scores = np.concatenate([self._request_scores(examples, part) for part in parts])
         return scores[np.argsort(np.concatenate(parts))]
 
-    def _alike(self, examples: ScoringExamples) -> list[I64]:
+    def _group_by_time_features(self, examples: ScoringExamples) -> list[I64]:
         everything = np.arange(len(examples.usable))
-        if not self._clocks or not len(everything):
+        if not self._time_features or not len(everything):
             return [everything]
-        fids = np.stack([examples.batch.columns[name].fids for name in self._clocks])
+        fids = np.stack([examples.batch.columns[name].fids for name in self._time_features])
         _, group = np.unique(fids, axis=1, return_inverse=True)
         group = group.reshape(-1)
         return [np.flatnonzero(group == number) for number in range(int(group.max()) + 1)]
 
-    def _request(self, examples: ScoringExamples, part: I64) -> F32:
+    def _request_scores(self, examples: ScoringExamples, part: I64) -> F32:
         """Score the examples at indices `part`. An oversized request is split, unless it is one slate."""
-        if len(part) > self._most:
-            raise _too_large(len(part), "serve.max_candidates")
+        if len(part) > self._max_candidates:
+            raise _slate_too_large_error(len(part), "serve.max_candidates")
         rows = examples.usable[part]
         candidates: dict[str, Any] = {
             name: [python_value(examples.columns.column(name)[row]) for row in rows.tolist()]
-            for name in self._requested
+            for name in self._request_columns
         }
         at_us = int(examples.event_ts_us[rows[0]])
         try:
@@ -106,22 +108,25 @@ class ServedScorer:
             if len(part) == 1:
                 raise
             if examples.slates is not None:
-                raise _too_large(len(part), "serve.max_message_bytes") from error
+                raise _slate_too_large_error(len(part), "serve.max_message_bytes") from error
             half = len(part) // 2
             return np.concatenate(
-                [self._request(examples, part[:half]), self._request(examples, part[half:])]
+                [
+                    self._request_scores(examples, part[:half]),
+                    self._request_scores(examples, part[half:]),
+                ]
             )
-        return _scores(self.last)
+        return _response_scores(self.last)
 
 
-def _too_large(size: int, limit: str) -> RunError:
+def _slate_too_large_error(size: int, limit: str) -> RunError:
     return RunError(
         f"a slate of {size:,} items exceeds the server's {limit}, and splitting it would change its predictions; raise that "
         "limit, or leave out --target to score from the store"
     )
 
 
-def _scores(response: Prediction) -> F32:
+def _response_scores(response: Prediction) -> F32:
     if not response.heads:
         return response.probabilities
     return np.stack(list(response.heads.values()), axis=1)

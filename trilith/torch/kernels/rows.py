@@ -11,7 +11,7 @@ import numpy as np
 from trilith.base.arrays import F32, I32, I64, U32, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
 from trilith.model.kernels.embedding import add_scaled
-from trilith.ps.kernels.admit import has_admission
+from trilith.ps.kernels.admit import has_admission_policy
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import (
     ANY_PLACE,
@@ -22,12 +22,12 @@ from trilith.ps.kernels.index import (
     PLACES,
     STASHED,
     TAGS_PER_LINE,
-    address,
-    find,
-    first_bits,
+    find_row,
+    first_line_hash,
+    hash_tag,
+    home_line,
     row_at,
-    second_bits,
-    tag_of,
+    second_line_hash,
 )
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import (
@@ -40,7 +40,7 @@ from trilith.ps.kernels.intrinsics import (
 )
 from trilith.ps.kernels.layout import ReadArrays, RowLayout
 from trilith.ps.kernels.optimize import HYPER_WIDTH
-from trilith.ps.kernels.policy import SlotPolicies, is_overdue, policy_of
+from trilith.ps.kernels.policy import SlotPolicies, is_row_expired, policy_index
 from trilith.ps.kernels.rows import copy_floats
 
 _SLOT_ZERO = np.uint64(0)
@@ -75,38 +75,38 @@ def _add_to_row(
 
 
 @inlined
-def _match(t: ReadArrays, line: Int, mixed: np.uint64) -> Int:
+def _match_tag(t: ReadArrays, line: Int, mixed: np.uint64) -> Int:
     """Return the first row of an index bucket that has the tag of this hash, or -1, without branching."""
-    mask = match_tags(t.tags, line * TAGS_PER_LINE, tag_of(mixed)) & ANY_PLACE
+    mask = match_tags(t.tags, line * TAGS_PER_LINE, hash_tag(mixed)) & ANY_PLACE
     # Without a match, this reads the bucket's 4 unused bytes, which are always 0.
     row: Int = row_at(t, line, lowest_bit(mask | _NO_PLACE)) - (mask == 0)
     return row
 
 
 @inlined
-def _search(t: ReadArrays, keys: U64, hints: I64, mixed: U64, pending: I64) -> None:
+def _find_row_hints(t: ReadArrays, keys: U64, hints: I64, mixed: U64, pending: I64) -> None:
     """Write the first row whose tag matches each key to `hints`, or -1 if neither of its buckets has one."""
     n = keys.shape[0]
     low, lines = load(t.counters, LOW_MASK), load(t.counters, N_LINES)
     for i in range(n):
         bits = mix64(load(keys, i))
         store(mixed, i, bits)
-        store(hints, i, address(first_bits(bits), low, lines))
+        store(hints, i, home_line(first_line_hash(bits), low, lines))
     n_pending = 0
     for i in range(n):
         prefetch_line(t.tags, load(hints, min(i + _AHEAD, n - 1)) * TAGS_PER_LINE)
-        row = _match(t, load(hints, i), load(mixed, i))
+        row = _match_tag(t, load(hints, i), load(mixed, i))
         store(hints, i, row)
         store(pending, n_pending, np.int64(i))
         n_pending += bool(row < 0)
     for at in range(n_pending):
         i = load(pending, at)
-        store(hints, i, address(second_bits(load(mixed, i)), low, lines))
+        store(hints, i, home_line(second_line_hash(load(mixed, i)), low, lines))
     for at in range(n_pending):
         ahead = load(pending, min(at + _AHEAD, n_pending - 1))
         prefetch_line(t.tags, load(hints, ahead) * TAGS_PER_LINE)
         i = load(pending, at)
-        store(hints, i, _match(t, load(hints, i), load(mixed, i)))
+        store(hints, i, _match_tag(t, load(hints, i), load(mixed, i)))
 
 
 @kernel
@@ -126,7 +126,7 @@ def read_rows(
     """
     n, width, stride = keys.shape[0], layout.width, layout.stride
     clock_s = load(t.counters, CLOCK_S)
-    _search(t, keys, hints, mixed, pending)
+    _find_row_hints(t, keys, hints, mixed, pending)
     n_pending = 0
     for i in range(n):
         ahead = max(load(hints, min(i + _AHEAD, n - 1)), 0)
@@ -135,7 +135,7 @@ def read_rows(
         if (
             row >= 0
             and load(t.keys, row * (stride // 2)) == load(keys, i)
-            and not is_overdue(t, layout, policies, row, _SLOT_ZERO, clock_s)
+            and not is_row_expired(t, layout, policies, row, _SLOT_ZERO, clock_s)
         ):
             copy_floats(out, i * width, t.words, row * stride + layout.weights_at, width)
         else:
@@ -146,13 +146,13 @@ def read_rows(
         row = load(hints, i)
         # The tag may have matched another key, or the key may be in the stash.
         if row >= 0 or load(t.counters, STASHED) > 0:
-            row = find(t, stride // 2, load(keys, i), load(mixed, i))
-        if row >= 0 and not is_overdue(t, layout, policies, row, _SLOT_ZERO, clock_s):
+            row = find_row(t, stride // 2, load(keys, i), load(mixed, i))
+        if row >= 0 and not is_row_expired(t, layout, policies, row, _SLOT_ZERO, clock_s):
             copy_floats(out, i * width, t.words, row * stride + layout.weights_at, width)
             store(hints, i, row)
             continue
         store(hints, i, np.int64(-1))
-        if has_admission(_SLOT_ZERO, policies.admit_slot_policy):
+        if has_admission_policy(_SLOT_ZERO, policies.admit_slot_policy):
             for column in range(width):
                 store(out, i * width + column, np.float32(0))
         else:
@@ -209,7 +209,7 @@ def sum_by_key(
 
 
 @kernel
-def descend_rows(
+def apply_sgd_to_rows(
     t: ReadArrays,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -226,7 +226,7 @@ def descend_rows(
     """
     n, width, stride = keys.shape[0], layout.width, layout.stride
     clock_s, used = load(t.counters, CLOCK_S), load(t.counters, NEXT_ROW)
-    scale = -load(policies.hyper, policy_of(policies, _SLOT_ZERO) * HYPER_WIDTH)
+    scale = -load(policies.hyper, policy_index(policies, _SLOT_ZERO) * HYPER_WIDTH)
     n_skipped = 0
     for i in range(n):
         _prefetch_row(t, stride, stride, max(load(hints, min(i + _AHEAD, n - 1)), 0))
@@ -236,7 +236,7 @@ def descend_rows(
             0 <= row < used
             and load(t.keys, row * (stride // 2)) == load(keys, i)
             and load(t.meta, at + layout.epoch_at) == epoch  # never true of a free row
-            and not is_overdue(t, layout, policies, row, _SLOT_ZERO, clock_s)
+            and not is_row_expired(t, layout, policies, row, _SLOT_ZERO, clock_s)
         ):
             seen_s = np.int64(load(t.meta, at + layout.last_seen_at))
             store(t.meta, at + layout.last_seen_at, np.uint32(max(seen_s, clock_s)))

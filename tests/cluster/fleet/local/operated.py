@@ -34,7 +34,7 @@ _NEVER_S = 3_600.0
 
 
 class Operated:
-    """One run, in the thread that calls to_the_end(). at: by number of the batch, what to ask after it.
+    """One run, in the thread that calls run_to_end(). at: by number of the batch, what to ask after it.
 
     answers, errors: what came of it, by number of the batch. With a store whose checkpoint_every_s is 0,
     there is a checkpoint after every second batch, unless an operation is under way then, and no other but those
@@ -76,7 +76,7 @@ class Operated:
         if skips is not None:
             self.run.coordinator.job.ownership.skips = skips
 
-    def to_the_end(self) -> dict[str, Any]:
+    def run_to_end(self) -> dict[str, Any]:
         """Run, close, and say what it came to."""
         with self.run:
             self.learn()
@@ -123,7 +123,7 @@ class Operated:
         or what was counted so far, which it gets between this batch and the next.
         """
         [worker] = self.run.fleet.worker_loops
-        before, done = worker.desired, threading.Event()
+        before, done = worker.desired_state, threading.Event()
 
         def run() -> None:
             try:
@@ -135,7 +135,7 @@ class Operated:
         self._threads.append(thread)
         thread.start()
         while not done.wait(0.001):
-            if worker.desired != before:
+            if worker.desired_state != before:
                 return False
         return True
 
@@ -155,12 +155,12 @@ def result(run: LocalRun, progress: RunProgress) -> dict[str, Any]:
 
 def rows_of(run: LocalRun, table: str) -> list[TableDelta]:
     """The rows of a table, by shard."""
-    leaders = run.coordinator.job.leaders.all()
+    leaders = run.coordinator.job.leaders.by_shard()
     return [led.instance.port.export().tables[table] for _, led in sorted(leaders.items())]  # type: ignore[attr-defined]
 
 
 @contextmanager
-def state_still(run: LocalRun) -> Iterator[None]:
+def training_paused(run: LocalRun) -> Iterator[None]:
     """No batch between the steps of what an operator does: on a busy machine, that could be all."""
     run.target.pause("training")
     try:
@@ -169,7 +169,7 @@ def state_still(run: LocalRun) -> Iterator[None]:
         run.target.resume("training")
 
 
-def some_checkpoint(run: LocalRun, number: int) -> Checkpoint:
+def nth_checkpoint(run: LocalRun, number: int) -> Checkpoint:
     """The checkpoint of that number, from the oldest."""
     return run.target.checkpoints()[number]
 
@@ -179,30 +179,32 @@ def positions(run: LocalRun, shard: int = 0) -> Positions:
     leaders = run.coordinator.routing_table.leaders
     leader = leaders[shard]
     assert leader is not None
-    return run.fleet.reach(leader, len(leaders)).positions()
+    return run.fleet.connect(leader, len(leaders)).positions()
 
 
-def at_rest(run: LocalRun) -> None:
+def wait_until_paused(run: LocalRun) -> None:
     """Wait until the workers stand still, as an operator who paused training wants them to."""
     members = run.coordinator.job.members
     until(
-        lambda: all(worker.phase == "held" for worker in members.workers().values()),
+        lambda: all(worker.phase == "held" for worker in members.worker_heartbeats().values()),
         "all workers stand still",
     )
 
 
-def caught_up(run: LocalRun) -> None:
+def wait_for_replicas(run: LocalRun) -> None:
     """Wait until every replica serves what the shards hold."""
     job = run.coordinator.job
     if job.lifecycle.stopped.is_set():
-        leaders = [led.instance.port.hello().cursor for _, led in sorted(job.leaders.all().items())]
+        leaders = [
+            led.instance.port.hello().cursor for _, led in sorted(job.leaders.by_shard().items())
+        ]
         epochs = [0 if at is None else at.epoch for at in leaders]
     else:
-        epochs = [run.coordinator.checkpoints.seal()] * job.shards
+        epochs = [run.coordinator.checkpoints.seal()] * job.shard_count
 
     def is_current() -> bool:
         served = [
-            [epoch for _, epoch in places(process.replica)]
+            [epoch for _, epoch in served_cursors(process.replica)]
             for process in run.fleet.replica_processes
         ]
         return all(
@@ -221,7 +223,7 @@ def bases_read(process: ReplicaProcess) -> int:
     return follower.status().bases_read
 
 
-def places(replica: Replica) -> list[tuple[int, int]]:
+def served_cursors(replica: Replica) -> list[tuple[int, int]]:
     """By shard, the generation and the epoch that a replica serves."""
-    cursors = map(replica.cursor, range(replica.shards))
+    cursors = map(replica.cursor, range(replica.shard_count))
     return [(0, 0) if at is None else (at.generation, at.epoch) for at in cursors]

@@ -37,7 +37,7 @@ def test_joiner_that_cannot_open_its_streams_is_reported_as_stalled(
         loop.start()
         requested.wait()
         clock.advance_s(60.0)
-        until(lambda: loop.joining and loop.joining.stalled_s == 60.0, "it is told")
+        until(lambda: loop.join_status and loop.join_status.stalled_s == 60.0, "it is told")
     finally:
         answers.set()
         loop.close()
@@ -63,4 +63,4 @@ def test_a_disk_that_stays_full_is_reported_once(monkeypatch, tmp_path) -> None:
         loop.close()
     assert messages == ["the joiner has stalled: the disk is full; retrying"]
     # Each attempt has read records, but recent losses are counted from before the first step.
-    assert loop.joining.earlier == JoinCounts()
+    assert loop.join_status.earlier == JoinCounts()

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.system
 _LONG_S = 60.0
 
 
-def keeping_one(job: Job) -> Plan:
+def plan_keeping_one(job: Job) -> Plan:
     """Its plan, with a store that keeps the newest checkpoint only."""
     plan = plan_of(job)
     assert plan.store is not None
@@ -42,12 +42,12 @@ def keeping_one(job: Job) -> Plan:
 def test_pruning_keeps_the_checkpoint_that_a_run_resumes_from(shards: int, tmp_path: Path) -> None:
     """Blocks of the checkpoint asked for, or bases cut anew from it, before anything is learned."""
     job = Job("fm", shards=2, store=tmp_path / "store")
-    Operated(job).to_the_end()
-    whole = Operated(replace(job, store=None, shards=shards)).to_the_end()
+    Operated(job).run_to_end()
+    whole = Operated(replace(job, store=None, shards=shards)).run_to_end()
     points = CheckpointCatalog(open_location(str(job.store))).checkpoints()
     asked_for = points[len(points) // 2]
     clock = ManualClock(1)
-    plan = keeping_one(replace(job, shards=shards))
+    plan = plan_keeping_one(replace(job, shards=shards))
     resume_from = ResumeSpec(asked_for.at.epoch)
     with LocalRun(plan, clock=clock, serve=False, resume_from=resume_from) as run:
         run.target.prune(dry_run=False)
@@ -64,7 +64,7 @@ def test_pruning_keeps_the_checkpoint_that_a_run_resumes_from(shards: int, tmp_p
 
 def test_pruning_waits_for_resharding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     job = Job("fm", store=tmp_path / "store")
-    whole = Operated(replace(job, store=None, shards=3)).to_the_end()
+    whole = Operated(replace(job, store=None, shards=3)).run_to_end()
     threads: list[threading.Thread] = []
     reshard = CheckpointStore.reshard
 
@@ -79,14 +79,14 @@ def test_pruning_waits_for_resharding(tmp_path: Path, monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(CheckpointStore, "reshard", prune_meanwhile)
     run = Operated(job, {7: lambda run: run.target.reshard(3, dry_run=False)}, serve=True)
-    found = run.to_the_end()
+    found = run.run_to_end()
     assert not run.errors, run.errors
     [thread] = threads
     thread.join(_LONG_S)
     assert not thread.is_alive()
     assert found["examples"] == whole["examples"]
     again = Operated(replace(job, shards=3))
-    assert again.to_the_end()["digest"] == found["digest"]
+    assert again.run_to_end()["digest"] == found["digest"]
 
 
 def test_base_snapshots_of_a_failed_resharding_are_never_reused(
@@ -94,12 +94,12 @@ def test_base_snapshots_of_a_failed_resharding_are_never_reused(
 ) -> None:
     """They are written under a generation that nothing else is written at."""
     job = Job("counting", shards=2, store=tmp_path / "store", standbys=1)
-    whole = Operated(replace(job, store=None, standbys=0)).to_the_end()
+    whole = Operated(replace(job, store=None, standbys=0)).run_to_end()
 
     def fail(*_: Any) -> Any:
         raise StoreUnavailableError("the disk is full; make room")
 
-    monkeypatch.setattr(resharding, "_restored", fail)
+    monkeypatch.setattr(resharding, "_restore_new_shards", fail)
     run = Operated(
         job,
         {
@@ -108,24 +108,24 @@ def test_base_snapshots_of_a_failed_resharding_are_never_reused(
         },
         serve=True,
     )
-    found = run.to_the_end()
+    found = run.run_to_end()
     assert list(run.errors) == [7]
     assert found == whole
-    inventory = CheckpointCatalog(open_location(str(job.store))).survey()
+    inventory = CheckpointCatalog(open_location(str(job.store))).take_inventory()
     assert len(inventory.bases) == 3
-    newest = inventory.newest
+    newest = inventory.newest_manifest
     assert newest is not None
     named = {(chain.shard, at) for chain in newest.shards for at in chain.blocks}
     assert not named & inventory.bases.keys()
     monkeypatch.undo()
-    assert Operated(job).to_the_end() == whole
+    assert Operated(job).run_to_end() == whole
 
 
 def test_resharding_with_a_failed_commit_keeps_the_old_shards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = Job("counting", shards=2, store=tmp_path / "store")
-    on_two, on_three = (Operated(replace(job, store=None, shards=n)).to_the_end() for n in (2, 3))
+    on_two, on_three = (Operated(replace(job, store=None, shards=n)).run_to_end() for n in (2, 3))
 
     def fail(_: Checkpoints) -> Any:
         raise StoreUnavailableError("the disk is full; make room")
@@ -133,6 +133,6 @@ def test_resharding_with_a_failed_commit_keeps_the_old_shards(
     with monkeypatch.context() as patch:
         patch.setattr(Checkpoints, "commit_chains", fail)
         run = Operated(job, {7: lambda run: run.target.reshard(3, dry_run=False)}, serve=True)
-        assert run.to_the_end() == on_two
+        assert run.run_to_end() == on_two
     assert "the disk is full" in str(run.errors[7])
-    assert Operated(replace(job, shards=3)).to_the_end() == on_three
+    assert Operated(replace(job, shards=3)).run_to_end() == on_three

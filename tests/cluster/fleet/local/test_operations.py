@@ -10,13 +10,13 @@ import pytest
 
 from tests.cluster.fleet.local.operated import (
     Operated,
-    at_rest,
     bases_read,
-    caught_up,
-    places,
+    nth_checkpoint,
     positions,
-    some_checkpoint,
-    state_still,
+    served_cursors,
+    training_paused,
+    wait_for_replicas,
+    wait_until_paused,
 )
 from tests.conditions import until
 from tests.e2e.plans import TABLE, Job
@@ -38,8 +38,8 @@ pytestmark = pytest.mark.system
 def test_operator_actions_are_logged(tmp_path: Path) -> None:
     def operate(run: LocalRun) -> None:
         target = run.target
-        with state_still(run):
-            early = some_checkpoint(run, 2).epoch
+        with training_paused(run):
+            early = nth_checkpoint(run, 2).epoch
             target.rollback(early, {}, dry_run=True)
             target.rollback(early, {"synthetic-0": ((2_000, 2_100),)}, dry_run=False)
             target.rollback(early, {}, dry_run=False)
@@ -53,7 +53,7 @@ def test_operator_actions_are_logged(tmp_path: Path) -> None:
                 target.failover(9)
 
     run = Operated(Job("fm", shards=2, store=tmp_path / "store"), {9: operate})
-    run.to_the_end()
+    run.run_to_end()
     assert not run.errors, run.errors
     lines = [line for line in run.said if line.startswith("operator: ")]
     expected = (
@@ -75,25 +75,25 @@ def test_operator_actions_are_logged(tmp_path: Path) -> None:
 
 def test_store_readers_do_not_block_a_restore(tmp_path: Path) -> None:
     def read(run: LocalRun) -> None:
-        with state_still(run):
-            store = run.coordinator.job.store.checkpoints("a test")
+        with training_paused(run):
+            store = run.coordinator.job.store.require_store("a test")
             run.coordinator.checkpoints.commit()
-            with store.reading():
+            with store.open_catalog():
                 assert run.target.failover(0).source == "store"
 
     run = Operated(Job("fm", store=tmp_path / "store"), {9: read})
-    run.to_the_end()
+    run.run_to_end()
     assert not run.errors, run.errors
 
 
 def test_replaced_leader_stops_sealing_and_training() -> None:
     def fail_over(run: LocalRun) -> None:
         leaders, term = run.coordinator.job.leaders, run.coordinator.job.term
-        before = leaders.of(1)
+        before = leaders.leader_of(1)
         assert before is not None
-        old = run.fleet.reach(before.leader, 2)
+        old = run.fleet.connect(before.leader, 2)
         run.target.failover(1)
-        after = leaders.of(1)
+        after = leaders.leader_of(1)
         assert after is not None
         assert after.instance is not before.instance
         until(lambda: before.instance.port.hello().role == "following", "it stands by")
@@ -103,7 +103,7 @@ def test_replaced_leader_stops_sealing_and_training() -> None:
             before.instance.port.seal(term, 10**6, 0)
 
     run = Operated(Job("counting", shards=2, standbys=1), {8: fail_over})
-    run.to_the_end()
+    run.run_to_end()
     assert not run.errors, run.errors
 
 
@@ -111,7 +111,7 @@ def test_replaced_leader_stops_sealing_and_training() -> None:
 PAUSED = {"training": ("paused", False), "publishing": ("training, publishing paused", True)}
 
 
-def told_of(progress: RunProgress) -> tuple[str, bool]:
+def progress_summary(progress: RunProgress) -> tuple[str, bool]:
     return state_text(progress), progress.examples_per_s is not None
 
 
@@ -119,24 +119,24 @@ def told_of(progress: RunProgress) -> tuple[str, bool]:
 def test_pausing_does_not_change_the_trained_model(what: str, tmp_path: Path) -> None:
     # With a store, a pause of publishing commits a checkpoint, which lets the worker finish the stream.
     job = Job("fm", shards=2, store=tmp_path / "store" if what == "training" else None)
-    whole = Operated(replace(job, store=None)).to_the_end()
+    whole = Operated(replace(job, store=None)).run_to_end()
     seen: list[int] = []
 
     def pause(run: LocalRun) -> None:
         run.target.pause(what)  # type: ignore[arg-type]
         run.target.pause(what)  # type: ignore[arg-type]
         if what == "training":
-            at_rest(run)
+            wait_until_paused(run)
         for _ in range(3):
             # It answers while it is paused, too.
             assert run.target.tables()[0].rows > 0
             assert run.target.status().paused == (what,)
-            assert told_of(run.progress()) == PAUSED[what]
+            assert progress_summary(run.progress()) == PAUSED[what]
             seen.append(sum(positions(run).values()))
         run.target.resume(what)  # type: ignore[arg-type]
 
     run = Operated(job, {6: pause}, serve=True)
-    assert run.to_the_end() == whole
+    assert run.run_to_end() == whole
     assert not run.errors
     if what == "training":
         assert len(set(seen)) == 1
@@ -147,21 +147,21 @@ def test_replica_catches_up_on_unpublished_updates_in_one_block() -> None:
     def pause(run: LocalRun) -> list[tuple[int, int]]:
         run.target.pause("publishing")
         [replica] = run.fleet.replica_processes
-        until(lambda: not run.coordinator.job.publishing.is_on, "it is told")
-        return places(replica.replica)
+        until(lambda: not run.coordinator.job.publishing.is_enabled, "it is told")
+        return served_cursors(replica.replica)
 
     def resume(run: LocalRun) -> None:
         [replica] = run.fleet.replica_processes
-        with state_still(run):
-            at_rest(run)
-            before, bases = places(replica.replica), bases_read(replica)
+        with training_paused(run):
+            wait_until_paused(run)
+            before, bases = served_cursors(replica.replica), bases_read(replica)
             sealed = run.coordinator.checkpoints.seal()
-            assert places(replica.replica) == before
+            assert served_cursors(replica.replica) == before
             [status] = run.target.status().replicas
             assert status.age_s is not None
             run.target.resume("publishing")
-            caught_up(run)
-            assert all(epoch >= sealed for _, epoch in places(replica.replica))
+            wait_for_replicas(run)
+            assert all(epoch >= sealed for _, epoch in served_cursors(replica.replica))
             assert bases_read(replica) == bases
 
     run = Operated(Job("fm", shards=2), {3: pause, 15: resume}, serve=True)
@@ -186,15 +186,15 @@ def test_snapshot_is_aligned_and_retained(tmp_path: Path) -> None:
     run = Operated(
         job, {5: snapshot, 9: lambda run: run.target.create_snapshot("tuesday")}, stop_at=2_000
     )
-    whole = Operated(replace(job, store=None)).to_the_end()
-    assert run.to_the_end() == whole
+    whole = Operated(replace(job, store=None)).run_to_end()
+    assert run.run_to_end() == whole
     assert run.errors.keys() <= {9}  # the run may have ended before
     point = run.answers[5]
     assert point.pinned_by == "monday"
     assert point.aligned
     found = Operated(job, resume_from=ResumeSpec(point.epoch))
     assert f"resumed at epoch {point.epoch}" in found.said[-1]
-    assert found.to_the_end() == whole
+    assert found.run_to_end() == whole
 
 
 def test_operator_can_inspect_tables_rows_and_slots() -> None:
@@ -227,7 +227,7 @@ def test_operator_can_inspect_tables_rows_and_slots() -> None:
         assert (status.job, status.state, len(status.shards)) == ("test", "training", 2)
 
     run = Operated(job, {12: look})
-    run.to_the_end()
+    run.run_to_end()
     assert not run.errors, run.errors
 
 
@@ -240,14 +240,14 @@ def test_store_operations_report_that_the_job_has_no_store() -> None:
         6: lambda run: run.target.reshard(2, dry_run=False),
     }
     run = Operated(Job("fm"), requested)
-    run.to_the_end()
+    run.run_to_end()
     assert {type(error) for error in run.errors.values()} == {NoStoreError}
     assert len(run.errors) == 5
 
 
 def test_finished_run_rejects_operations_promptly() -> None:
     run = Operated(Job("fm", records=600))
-    run.to_the_end()
+    run.run_to_end()
     with pytest.raises(JobBusyError):
         run.run.target.tables()
     assert run.run.target.status().state == "finished"

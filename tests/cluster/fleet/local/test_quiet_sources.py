@@ -83,7 +83,7 @@ def examples(run: LocalRun) -> int:
 def test_admin_calls_and_sealing_continue_while_the_source_is_idle(tmp_path: Path) -> None:
     source = QuietSource()
     job = Job("fm", shards=2, source=source, store=tmp_path / "store")
-    whole = Operated(replace(job, source=_STREAM, store=None)).to_the_end()
+    whole = Operated(replace(job, source=_STREAM, store=None)).run_to_end()
     reported: list[RunProgress] = []
 
     def operate() -> None:
@@ -129,15 +129,15 @@ def test_stop_works_while_the_source_blocks(
         assert "abandoning its thread" in caplog.text
     source.released.set()
     # What was learned is saved, and the rest learned by the next.
-    whole = Operated(replace(job, source=_STREAM, store=None)).to_the_end()
-    assert Operated(replace(job, source=_STREAM)).to_the_end() == whole
+    whole = Operated(replace(job, source=_STREAM, store=None)).run_to_end()
+    assert Operated(replace(job, source=_STREAM)).run_to_end() == whole
 
 
 def test_stream_is_reopened_while_the_source_blocks(tmp_path: Path) -> None:
     """What the thread left behind still reads is learned once all the same."""
     source, stop = QuietSource(), threading.Event()
     job = Job("counting", shards=2, source=source, store=tmp_path / "store")
-    whole = Operated(replace(job, source=_STREAM, store=None, shards=3)).to_the_end()
+    whole = Operated(replace(job, source=_STREAM, store=None, shards=3)).run_to_end()
     with LocalRun(plan_of(job), clock=ManualClock(1), serve=False) as run:
 
         def operate() -> None:

@@ -44,7 +44,7 @@ def run_for(
 ) -> tuple[dict[str, Any], list[str]]:
     """What a run of so many batches (None: to the end) comes to, and what it said."""
     run = Operated(job, stop_at=batches, resume_from=resume_from)
-    return run.to_the_end(), run.said
+    return run.run_to_end(), run.said
 
 
 @pytest.mark.parametrize("name", JOBS)

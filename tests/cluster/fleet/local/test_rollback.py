@@ -12,10 +12,10 @@ import pytest
 from tests.cluster.fleet.local.operated import (
     Operated,
     bases_read,
-    caught_up,
+    nth_checkpoint,
     rows_of,
-    some_checkpoint,
-    state_still,
+    training_paused,
+    wait_for_replicas,
 )
 from tests.conditions import until
 from tests.e2e.plans import TABLE, Job
@@ -41,7 +41,7 @@ JOBS = {
 }
 
 
-def before_it_got_bad(run: LocalRun) -> int:
+def last_good_checkpoint(run: LocalRun) -> int:
     """The newest checkpoint in front of everything that is to be left out."""
     good = [
         point.epoch
@@ -52,16 +52,16 @@ def before_it_got_bad(run: LocalRun) -> int:
 
 
 def roll_back(run: LocalRun) -> RollbackReport:
-    with state_still(run):
-        return run.target.rollback(before_it_got_bad(run), dict(BAD), dry_run=False)
+    with training_paused(run):
+        return run.target.rollback(last_good_checkpoint(run), dict(BAD), dry_run=False)
 
 
 @pytest.mark.parametrize("name", JOBS)
 def test_a_rollback_equals_a_run_that_never_saw_the_range(name: str, tmp_path: Path) -> None:
     job = replace(JOBS[name], store=tmp_path / "store")
-    clean = Operated(replace(job, store=None), skips=dict(BAD)).to_the_end()
+    clean = Operated(replace(job, store=None), skips=dict(BAD)).run_to_end()
     run = Operated(job, {11: roll_back}, serve=True)
-    found = run.to_the_end()
+    found = run.run_to_end()
     assert not run.errors, run.errors
     report = run.answers[11]
     assert found == clean
@@ -70,7 +70,7 @@ def test_a_rollback_equals_a_run_that_never_saw_the_range(name: str, tmp_path: P
     assert report.skips == BAD
     assert run.run.target.status().skips == BAD
     # The range stays out, and so does everything after it.
-    again = Operated(job).to_the_end()
+    again = Operated(job).run_to_end()
     assert again == clean
 
 
@@ -79,12 +79,12 @@ def test_rollback_works_across_compaction_resharding_failover_and_pruning(
     between: str, tmp_path: Path
 ) -> None:
     job = Job("counting", shards=2, store=tmp_path / "store", standbys=1)
-    clean = Operated(replace(job, store=None, standbys=0), skips=dict(BAD)).to_the_end()
+    clean = Operated(replace(job, store=None, standbys=0), skips=dict(BAD)).run_to_end()
 
     def do(run: LocalRun) -> None:
-        with state_still(run):
+        with training_paused(run):
             if between == "compaction":
-                run.coordinator.job.store.checkpoints("a test").maintenance.compact_now()
+                run.coordinator.job.store.require_store("a test").maintenance.compact_now()
             elif between == "resharding":
                 run.target.reshard(3, dry_run=False)
             elif between == "failover":
@@ -95,17 +95,17 @@ def test_rollback_works_across_compaction_resharding_failover_and_pruning(
                 run.target.prune(dry_run=False)
 
     run = Operated(job, {9: do, 14: roll_back}, serve=True)
-    found = run.to_the_end()
+    found = run.run_to_end()
     assert not run.errors, run.errors
     if between == "resharding":
         whole = Operated(
             replace(job, store=None, standbys=0, shards=3), skips=dict(BAD)
-        ).to_the_end()
+        ).run_to_end()
         assert found == whole
         job = replace(job, shards=3)
     else:
         assert found == clean
-    assert Operated(job).to_the_end() == found
+    assert Operated(job).run_to_end() == found
 
 
 def test_a_replica_that_was_ahead_follows_a_rollback(tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ def test_a_replica_that_was_ahead_follows_a_rollback(tmp_path: Path) -> None:
     bases: list[int] = []
 
     def back(run: LocalRun) -> RollbackReport:
-        caught_up(run)
+        wait_for_replicas(run)
         bases.extend(map(bases_read, run.fleet.replica_processes))
         return roll_back(run)
 
@@ -121,7 +121,7 @@ def test_a_replica_that_was_ahead_follows_a_rollback(tmp_path: Path) -> None:
     with run.run:
         run.run.start_servers()
         run.learn()
-        caught_up(run.run)
+        wait_for_replicas(run.run)
         [replica] = run.run.fleet.replica_processes
         assert [bases_read(replica)] == bases
         for rows in rows_of(run.run, TABLE):
@@ -134,18 +134,18 @@ def test_a_replica_that_was_ahead_follows_a_rollback(tmp_path: Path) -> None:
 
 def test_rollback_can_be_undone(tmp_path: Path) -> None:
     job = Job("fm", shards=2, store=tmp_path / "store")
-    whole = Operated(replace(job, store=None)).to_the_end()
+    whole = Operated(replace(job, store=None)).run_to_end()
     reports: list[RollbackReport] = []
 
     def back(run: LocalRun) -> None:
-        with state_still(run):
-            reports.append(run.target.rollback(some_checkpoint(run, 1).epoch, {}, dry_run=False))
+        with training_paused(run):
+            reports.append(run.target.rollback(nth_checkpoint(run, 1).epoch, {}, dry_run=False))
 
     def forward(run: LocalRun) -> None:
         reports.append(run.target.rollback(reports[0].from_epoch, {}, dry_run=False))
 
     run = Operated(job, {9: back, 12: forward})
-    found = run.to_the_end()
+    found = run.run_to_end()
     assert not run.errors, run.errors
     assert found == whole
 
@@ -154,12 +154,12 @@ def test_dry_run_reports_the_effect_of_a_rollback(tmp_path: Path) -> None:
     job = Job("fm", store=tmp_path / "store")
 
     def dry_run(run: LocalRun) -> RollbackReport:
-        with state_still(run):
-            return run.target.rollback(some_checkpoint(run, 1).epoch, dict(BAD), dry_run=True)
+        with training_paused(run):
+            return run.target.rollback(nth_checkpoint(run, 1).epoch, dict(BAD), dry_run=True)
 
     dry = Operated(job, {9: dry_run})
-    whole = Operated(replace(job, store=None)).to_the_end()
-    assert dry.to_the_end() == whole
+    whole = Operated(replace(job, store=None)).run_to_end()
+    assert dry.run_to_end() == whole
     assert not dry.errors, dry.errors
     report = dry.answers[9]
     assert report.dry_run
@@ -167,7 +167,7 @@ def test_dry_run_reports_the_effect_of_a_rollback(tmp_path: Path) -> None:
     assert report.rows_changed > 0
 
 
-def after_it_got_bad(run: LocalRun) -> Checkpoint:
+def first_bad_checkpoint(run: LocalRun) -> Checkpoint:
     """The oldest checkpoint that has learned some of what is to be left out."""
     return next(
         point
@@ -185,14 +185,14 @@ def test_records_that_the_checkpoint_has_trained_on_cannot_be_skipped(
     chosen: list[tuple[int, Checkpoint]] = []
 
     def ask(run: LocalRun) -> None:
-        with state_still(run):
-            good, bad = before_it_got_bad(run), after_it_got_bad(run)
+        with training_paused(run):
+            good, bad = last_good_checkpoint(run), first_bad_checkpoint(run)
             chosen.append((good, bad))
             run.target.rollback(bad.epoch, dict(BAD), dry_run=dry_run)
 
     run = Operated(job, {14: ask})
-    whole = Operated(replace(job, store=None)).to_the_end()
-    assert run.to_the_end() == whole
+    whole = Operated(replace(job, store=None)).run_to_end()
+    assert run.run_to_end() == whole
     error = run.errors[14]
     assert isinstance(error, SpecError), error
     [(good, bad)] = chosen
@@ -207,13 +207,13 @@ def test_unknown_partition_cannot_be_skipped(dry_run: bool, tmp_path: Path) -> N
     job = Job("fm", passes=2, records=3_000, store=tmp_path / "store")
 
     def ask(run: LocalRun) -> None:
-        with state_still(run):
+        with training_paused(run):
             run.target.rollback(
-                some_checkpoint(run, 1).epoch, {"synthetic-7": ((700, 800),)}, dry_run=dry_run
+                nth_checkpoint(run, 1).epoch, {"synthetic-7": ((700, 800),)}, dry_run=dry_run
             )
 
     run = Operated(job, {9: ask})
-    run.to_the_end()
+    run.run_to_end()
     known = "synthetic-0, synthetic-1, synthetic-0#1, synthetic-1#1"
     with pytest.raises(SpecError, match=rf"no partition 'synthetic-7'.*choose from {known}"):
         raise run.errors[9]
@@ -223,13 +223,13 @@ def test_records_trained_on_in_an_earlier_pass_cannot_be_skipped(tmp_path: Path)
     job = Job("fm", passes=2, records=3_000, store=tmp_path / "store")
 
     def ask(run: LocalRun) -> None:
-        with state_still(run):
+        with training_paused(run):
             newest = run.target.checkpoints()[-1]
             assert "synthetic-0#1" in newest.positions
             run.target.rollback(newest.epoch, {"synthetic-0": ((700, 800),)}, dry_run=False)
 
     run = Operated(job, {18: ask})
-    run.to_the_end()
+    run.run_to_end()
     with pytest.raises(
         SpecError, match="700 to 800 of synthetic-0, where the checkpoint is at 1,500"
     ):
@@ -239,12 +239,12 @@ def test_records_trained_on_in_an_earlier_pass_cannot_be_skipped(tmp_path: Path)
 def test_skip_is_undone_by_rolling_back_before_it(tmp_path: Path) -> None:
     """To a point at which the range had been learned, or from which it is read again."""
     job = Job("counting", shards=2, store=tmp_path / "store")
-    whole = Operated(replace(job, store=None)).to_the_end()
+    whole = Operated(replace(job, store=None)).run_to_end()
 
     def back_and_again(run: LocalRun) -> list[RollbackReport]:
         run.target.pause("training")
         try:
-            good = before_it_got_bad(run)
+            good = last_good_checkpoint(run)
             first = run.target.rollback(good, dict(BAD), dry_run=False)
             dry = run.target.rollback(good, {}, dry_run=True)
             before = run.target.rollback(good, {}, dry_run=False)
@@ -257,7 +257,7 @@ def test_skip_is_undone_by_rolling_back_before_it(tmp_path: Path) -> None:
         return [dry, before, after, learned]
 
     run = Operated(job, {14: back_and_again}, serve=True)
-    found = run.to_the_end()
+    found = run.run_to_end()
     assert not run.errors, run.errors
     assert found == whole
     dry, before, after, learned = run.answers[14]
@@ -271,16 +271,16 @@ def test_skipped_range_can_be_repeated_in_a_later_rollback(tmp_path: Path) -> No
     job = Job("counting", shards=2, store=tmp_path / "store")
     more = {"synthetic-1": ((2_800, 2_900),)}
     both = {**BAD, "synthetic-1": (*BAD["synthetic-1"], *more["synthetic-1"])}
-    clean = Operated(replace(job, store=None), skips=both).to_the_end()
+    clean = Operated(replace(job, store=None), skips=both).run_to_end()
 
     def again(run: LocalRun) -> RollbackReport:
-        with state_still(run):
+        with training_paused(run):
             newest = run.target.checkpoints()[-1]
             assert newest.positions["synthetic-0"] > BAD["synthetic-0"][0][1]
             return run.target.rollback(newest.epoch, both, dry_run=False)
 
     run = Operated(job, {9: roll_back, 22: again})
-    found = run.to_the_end()
+    found = run.run_to_end()
     assert not run.errors, run.errors
     assert found == clean
     assert run.answers[22].skips == both
@@ -289,7 +289,7 @@ def test_skipped_range_can_be_repeated_in_a_later_rollback(tmp_path: Path) -> No
 def test_rollback_after_the_end_of_the_stream_retrains_to_the_end(tmp_path: Path) -> None:
     """After the end of the stream, a rollback has it read again."""
     job = Job("counting", shards=2, store=tmp_path / "store")
-    clean = Operated(replace(job, store=None), skips=dict(BAD)).to_the_end()
+    clean = Operated(replace(job, store=None), skips=dict(BAD)).run_to_end()
     run = Operated(job)
     stop = threading.Event()
     reports: list[RollbackReport] = []

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.cluster.fleet.local.operated import caught_up, result, rows_of
+from tests.cluster.fleet.local.operated import result, rows_of, wait_for_replicas
 from tests.conditions import until
 from tests.e2e.plans import COUNTED, TABLE, Job, plan_of
 from trilith.base.clock import ManualClock, SystemClock
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def finished(job: Job, clock: Clock | None = None) -> tuple[dict[str, Any], RunProgress]:
+def run_to_end(job: Job, clock: Clock | None = None) -> tuple[dict[str, Any], RunProgress]:
     with LocalRun(plan_of(job), clock=clock or ManualClock(), serve=False) as run:
         progress = run.run()
         return result(run, progress), progress
@@ -55,15 +55,15 @@ JOBS = {
 @pytest.mark.parametrize("name", JOBS)
 def test_the_same_stream_gives_the_same_bytes(name: str) -> None:
     """Whatever the wall clock does, and whether anybody reads the blocks."""
-    first, _ = finished(JOBS[name])
-    again, _ = finished(JOBS[name], SystemClock())
+    first, _ = run_to_end(JOBS[name])
+    again, _ = run_to_end(JOBS[name], SystemClock())
     assert again == first
     assert first["examples"] == 6_000
-    other, _ = finished(Job(**{**JOBS[name].__dict__, "batch_size": 255, "records": 5_990}))
+    other, _ = run_to_end(Job(**{**JOBS[name].__dict__, "batch_size": 255, "records": 5_990}))
     assert other["digest"] != first["digest"]
 
 
-def counted(plan: Plan) -> Counter[int]:
+def fid_counts(plan: Plan) -> Counter[int]:
     """How often each fid occurs in the plan's stream, by the features alone."""
     counts: Counter[int] = Counter()
     for partition in plan.source.partitions():
@@ -89,7 +89,7 @@ def test_each_weight_is_the_number_of_occurrences(shards: int) -> None:
     found, progress = weights(job)
     plan = plan_of(job)
     assert plan.examples.features is COUNTED
-    expected = counted(plan)
+    expected = fid_counts(plan)
     assert found == expected
     assert progress.rows == len(expected)
     assert progress.examples + sum(progress.quarantined.values()) == 6_000
@@ -99,21 +99,21 @@ def test_each_weight_is_the_number_of_occurrences(shards: int) -> None:
 def test_several_workers_train_on_every_example_once(workers: int) -> None:
     job = Job("counting", shards=2, partitions=5, workers=workers)
     found, progress = weights(job)
-    assert found == counted(plan_of(job))
+    assert found == fid_counts(plan_of(job))
     assert progress.examples == 6_000
 
 
 def test_every_pass_is_trained_on() -> None:
     job = Job("counting", passes=3, records=1_000)
     found, progress = weights(job)
-    once = counted(plan_of(job))
+    once = fid_counts(plan_of(job))
     assert found == {fid: 3 * count for fid, count in once.items()}
     assert progress.examples == 3_000
 
 
 @pytest.mark.parametrize("max_examples", [1, 500, 513, 10_000])
 def test_max_examples_limits_the_example_count(max_examples: int) -> None:
-    _, progress = finished(Job(max_examples=max_examples))
+    _, progress = run_to_end(Job(max_examples=max_examples))
     assert progress.examples == min(max_examples, 6_000)
 
 
@@ -121,7 +121,7 @@ def test_quarantined_records_are_counted_and_written(tmp_path: object) -> None:
     from pathlib import Path
 
     dead = Path(str(tmp_path)) / "dead.jsonl"
-    _, progress = finished(Job(malformed_share=0.05, quarantine=dead))
+    _, progress = run_to_end(Job(malformed_share=0.05, quarantine=dead))
     assert progress.quarantined == {"malformed on purpose": 6_000 - progress.examples}
     assert 200 < 6_000 - progress.examples < 400
     assert len(dead.read_text().splitlines()) == 6_000 - progress.examples
@@ -202,9 +202,9 @@ def test_serving_continues_after_a_training_error() -> None:
         run.start_servers()
         with pytest.raises(SourceError, match="the disk is gone"):
             run.run(stop, hold=True)
-        caught_up(run)
+        wait_for_replicas(run)
         stop.set()
-        run.hold(stop)
+        run.serve_until_stopped(stop)
         assert run.progress().examples == 3_000
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.cluster.fleet.local.operated import Operated, at_rest, state_still
+from tests.cluster.fleet.local.operated import Operated, training_paused, wait_until_paused
 from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
 from trilith.base.clock import ManualClock, SystemClock
@@ -23,7 +23,7 @@ from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.writer import StoreWriter
-from trilith.worker.state import state_in
+from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -43,7 +43,7 @@ def test_training_continues_during_a_store_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = Job("fm", shards=2, store=tmp_path / "store")
-    whole = Operated(replace(job, store=None)).to_the_end()
+    whole = Operated(replace(job, store=None)).run_to_end()
     commit, failing = StoreWriter.commit, threading.Event()
     failed: list[int] = []
 
@@ -66,14 +66,14 @@ def test_training_continues_during_a_store_outage(
         return status
 
     run = Operated(job, {4: fail, 15: look})
-    assert run.to_the_end() == whole
+    assert run.run_to_end() == whole
     status = run.answers[15]
     assert (status.state, status.last_error) == ("failing", "the disk is full; make room")
     assert len(failed) > 1
     # What could not be saved then was saved later.
     again = Operated(job)
     assert "6,000 examples" in again.said[-1]
-    assert again.to_the_end() == whole
+    assert again.run_to_end() == whole
 
 
 def test_store_failure_is_reported_once_and_retried(
@@ -113,7 +113,7 @@ def test_a_run_that_has_been_replaced_stops(tmp_path: Path) -> None:
     def take_over(run: LocalRun) -> None:
         acquire_lease(
             open_location(str(tmp_path / "store")),
-            LeaseHolder.of_this_process("another"),
+            LeaseHolder.for_this_process("another"),
             clock=SystemClock(),
             lease_s=60.0,
             takeover=True,
@@ -121,7 +121,7 @@ def test_a_run_that_has_been_replaced_stops(tmp_path: Path) -> None:
 
     run = Operated(job, {4: take_over})
     with pytest.raises(FencedError, match="taken over"):
-        run.to_the_end()
+        run.run_to_end()
     assert run.run.target.status().state == "failed"
 
 
@@ -130,8 +130,8 @@ def test_idle_epochs_create_no_checkpoints(tmp_path: Path) -> None:
     counts: list[int] = []
 
     def be_quiet(run: LocalRun) -> None:
-        with state_still(run):
-            at_rest(run)
+        with training_paused(run):
+            wait_until_paused(run)
             for forced in (False, False, True):
                 for _ in range(5):
                     run.coordinator.checkpoints.seal()
@@ -142,12 +142,12 @@ def test_idle_epochs_create_no_checkpoints(tmp_path: Path) -> None:
                 counts.append(len(run.target.checkpoints()))
 
     run = Operated(job, {8: be_quiet})
-    whole = Operated(replace(job, store=None)).to_the_end()
-    assert run.to_the_end() == whole
+    whole = Operated(replace(job, store=None)).run_to_end()
+    assert run.run_to_end() == whole
     assert not run.errors, run.errors
     first, second, asked_for = counts
     assert (second, asked_for) == (first, first + 1)
-    assert Operated(job).to_the_end() == whole
+    assert Operated(job).run_to_end() == whole
 
 
 def test_checkpoints_follow_the_configured_interval(
@@ -208,7 +208,7 @@ def test_checkpoints_are_aligned_at_batch_boundaries(workers: int, tmp_path: Pat
     manifests = [catalog.read(point.at) for point in catalog.checkpoints()]
     assert all(manifest.aligned for manifest in manifests)
     for manifest in manifests:
-        state = state_in(manifest)
+        state = read_worker_state(manifest)
         assert (state.positions if state else {}) == manifest.positions
 
 
@@ -231,7 +231,7 @@ def test_last_checkpoint_includes_all_counted_examples(
         run.run()
     newest = CheckpointCatalog(open_location(str(job.store))).newest_intact()
     assert newest is not None
-    state = state_in(newest)
+    state = read_worker_state(newest)
     assert state is not None
     assert state.examples == 6_000
     assert state.positions == newest.positions

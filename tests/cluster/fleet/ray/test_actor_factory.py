@@ -17,5 +17,5 @@ def test_a_shard_keeps_a_log_of_blocks_only_for_readers(replicas, standbys, bloc
         shards=[None],
     )
     factory = JobActorFactory(SimpleNamespace(plan=lambda **_: plan), "store", None)
-    _, (spec, _) = factory.shard("shard-0.0")
+    _, (spec, _) = factory.shard_actor_spec("shard-0.0")
     assert spec.limits.log_blocks == blocks

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from trilith.cluster.fleet.ray.capacity import Machine, find, fits, lacking, scales
+from trilith.cluster.fleet.ray.capacity import (
+    Machine,
+    can_place,
+    has_autoscaled_nodes,
+    placement_wait_reason,
+    unplaceable,
+)
 from trilith.cluster.fleet.ray.node_check import has_fixed_size
 from trilith.cluster.fleet.ray.placement import PlacementRequest
 from trilith.job.schema.operator_sections import Apart, ResourcesSection
 
 
-def rooms(shards: int, processes: int = 2, apart: Apart = "preferred") -> list[PlacementRequest]:
+def placement_requests(
+    shards: int, processes: int = 2, apart: Apart = "preferred"
+) -> list[PlacementRequest]:
     return [
         PlacementRequest(f"s{n}", f"shard {n}", ResourcesSection(1.0), processes, apart)
         for n in range(shards)
@@ -35,7 +43,10 @@ def rooms(shards: int, processes: int = 2, apart: Apart = "preferred") -> list[P
 def test_capacity_check_matches_ray_placement(
     cpus: list[float], shards: int, apart: Apart, is_enough: bool
 ) -> None:
-    assert fits(rooms(shards, apart=apart), [{"CPU": cpu} for cpu in cpus]) == is_enough
+    assert (
+        can_place(placement_requests(shards, apart=apart), [{"CPU": cpu} for cpu in cpus])
+        == is_enough
+    )
 
 
 def test_capacity_check_covers_every_resource_type() -> None:
@@ -43,18 +54,20 @@ def test_capacity_check_covers_every_resource_type() -> None:
         "s", "shard 2", ResourcesSection(1.0, 100, {"disk": 1.0}), 1, "preferred"
     )
     enough = {"CPU": 1.0, "memory": 100.0, "disk": 1.0}
-    assert fits([room], [enough])
+    assert can_place([room], [enough])
     for name in enough:
-        assert not fits([room], [{**enough, name: 0.5}])
-        assert not fits([room], [{key: value for key, value in enough.items() if key != name}])
+        assert not can_place([room], [{**enough, name: 0.5}])
+        assert not can_place([room], [{key: value for key, value in enough.items() if key != name}])
 
 
 def test_job_waits_only_for_resources_that_can_become_free() -> None:
     """free, and held by the job itself, of 4 CPU."""
 
     def found(free: float, held: float, *, may_grow: bool = False) -> str | None:
-        return find(
-            rooms(1), [Machine({"CPU": 4.0}, {"CPU": free}, {"CPU": held})], may_grow=may_grow
+        return placement_wait_reason(
+            placement_requests(1),
+            [Machine({"CPU": 4.0}, {"CPU": free}, {"CPU": held})],
+            may_grow=may_grow,
         )
 
     assert found(2.0, 2.0) == ""
@@ -65,10 +78,10 @@ def test_job_waits_only_for_resources_that_can_become_free() -> None:
 
 def test_manually_started_cluster_does_not_count_as_autoscaling() -> None:
     by_hand = {"active_nodes": {"node_9f3a": 1, "node_77": 1}, "pending_nodes": []}
-    assert not scales({"autoscaler_report": by_hand})
-    assert not scales({"load_metrics_report": {}})
-    assert scales({"autoscaler_report": {"active_nodes": {"head": 1}}})
-    assert scales(
+    assert not has_autoscaled_nodes({"autoscaler_report": by_hand})
+    assert not has_autoscaled_nodes({"load_metrics_report": {}})
+    assert has_autoscaled_nodes({"autoscaler_report": {"active_nodes": {"head": 1}}})
+    assert has_autoscaled_nodes(
         {"autoscaler_report": {**by_hand, "pending_nodes": [["10.0.0.1", "worker", "x"]]}}
     )
 
@@ -88,11 +101,11 @@ def test_placements_that_fit_on_no_machine_are_reported_as_missing(
     cpus, apart: Apart, missing: list[str]
 ) -> None:
     wanted = [
-        *rooms(1, apart=apart),
+        *placement_requests(1, apart=apart),
         PlacementRequest("w", "workers", ResourcesSection(2.0), 1, "preferred"),
     ]
     free = {node: {"CPU": amount} for node, amount in cpus.items()}
-    found = lacking(wanted, [("a", "events", ResourcesSection(1.0))], free)
+    found = unplaceable(wanted, [("a", "events", ResourcesSection(1.0))], free)
     assert [room.what for room in found] == missing
 
 

@@ -19,22 +19,22 @@ import pytest
 from tests.cluster.fleet.counting import Occurrences, counts, newest, write_job
 from tests.cluster.fleet.running import TIMEOUT_S
 from tests.conditions import until
-from tests.e2e.guarded import GuardedJob, line_of
+from tests.e2e.guarded import GuardedJob, key_second_line
 from tests.e2e.processes import start
-from tests.faults.closed_loop import joined, records, wait_ready
+from tests.faults.closed_loop import expected_labels, records, wait_ready
 from tests.faults.cluster.machines import hang, kill, pid_of
 from tests.ports import free_port
 from trilith.cluster.admin.replica_addresses import from_store
-from trilith.cluster.coordinator.stream_state import metrics_of
+from trilith.cluster.coordinator.stream_state import restore_metrics
 from trilith.cluster.errors import ReplacedError
-from trilith.cluster.fleet.ray.launch import running
+from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.net.access import DataAccess
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
-from trilith.worker.state import state_in
+from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -64,13 +64,13 @@ def time_limit(stop: threading.Event) -> Iterator[None]:
 def drawn(monkeypatch: pytest.MonkeyPatch) -> list[DataAccess]:
     """What the job's own processes show each other."""
     found: list[DataAccess] = []
-    draw = DataAccess.draw
+    draw = DataAccess.generate
 
     def recorded(clock: Clock, *, encrypt: bool) -> DataAccess:
         found.append(draw(clock, encrypt=encrypt))
         return found[-1]
 
-    monkeypatch.setattr(DataAccess, "draw", recorded)
+    monkeypatch.setattr(DataAccess, "generate", recorded)
     return found
 
 
@@ -101,10 +101,10 @@ def test_every_impression_is_trained_on_once(
     job = JobText.read(file, spread=ProcessCounts(), serve=True)
     said: list[str] = []
     has_begun, rng = threading.Event(), random.Random(1)  # noqa: S311
-    with running(
+    with launch_job(
         job, cluster.address, wanted=ResumeSpec(), notify=said.append, step=said.append
     ) as run:
-        run.follow(has_begun, lambda _: has_begun.set(), hold=True)
+        run.monitor(has_begun, lambda _: has_begun.set(), hold=True)
         assert f"accepting events on {events}" in said
         to_serve, to_events = (guarded.access(service) for service in ("serve", "events"))
         wait_ready(serve, **to_serve)
@@ -134,7 +134,7 @@ def test_every_impression_is_trained_on_once(
                     has_learned.set()
 
             with time_limit(has_learned):
-                run.follow(has_learned, look, hold=True)
+                run.monitor(has_learned, look, hold=True)
             assert "events is up again" in said
             assert any(line.startswith("events exited: it was killed") for line in said)
             assert from_store(job.config().store.url)() == (serve,)
@@ -149,7 +149,7 @@ def test_every_impression_is_trained_on_once(
             visit(0.0)
         # This driver has missed the end of its run, and leaves the new one alone.
         with pytest.raises(ReplacedError):
-            run.follow(threading.Event(), look, hold=True)
+            run.monitor(threading.Event(), look, hold=True)
     until(lambda: sum(newest(tmp_path).positions.values()) >= len(shown) * TOP, "all is learned")
     code, _, rest = new.end(signal.SIGTERM)
     assert code == 0, rest
@@ -157,19 +157,19 @@ def test_every_impression_is_trained_on_once(
         shown, TOP
     )
     examples = [(record["request_id"], record["item"]) for record in records(file, "examples")]
-    assert Counter(examples) == Counter(list(joined(file)))
+    assert Counter(examples) == Counter(list(expected_labels(file)))
     # Of the folder itself; the workers read it through the service, under the same names.
     plan, manifest = job.plan(), newest(tmp_path)
     assert sorted(manifest.positions) == sorted(plan.source.partitions())
     assert [position > 0 for position in manifest.positions.values()] == [True, True]
     assert counts(tmp_path, plan, manifest) == Occurrences(plan).up_to(manifest.positions)
-    earned = metrics_of(state_in(manifest), plan.train.metrics).earnings.total()
+    earned = restore_metrics(read_worker_state(manifest), plan.train.metrics).earnings.total()
     clicks = sum(record["click"] for record in records(file, "examples"))
     assert (earned.requests, earned.clicks) == (len(shown), clicks)
     [own] = drawn
     assert own.tls is not None
     assert isinstance(own.tls.key, bytes)
-    guarded.hidden += [own.token, line_of(own.tls.key)]
+    guarded.hidden += [own.token, key_second_line(own.tls.key)]
     logs = Path(cluster.head_node.get_logs_dir_path())
     assert list(logs.glob("worker-*"))
-    assert guarded.found_in(tmp_path, logs, rest, *said) == []
+    assert guarded.find_leaked_secrets(tmp_path, logs, rest, *said) == []

@@ -53,13 +53,13 @@ class Cluster:
         for name in ("call", "find_coordinator", "find_replicas", "end_run"):
             monkeypatch.setattr(cluster_run, name, getattr(self, name))
         monkeypatch.setattr(cluster_run, "is_being_replaced", lambda _: False)
-        monkeypatch.setattr(launch, "connected", lambda *_, **__: nullcontext("head"))
-        monkeypatch.setattr(launch, "head_watched", lambda *_: nullcontext())
-        monkeypatch.setattr(launch._Launch, "attach", self._run)
+        monkeypatch.setattr(launch, "connect_to_cluster", lambda *_, **__: nullcontext("head"))
+        monkeypatch.setattr(launch, "monitor_head_node", lambda *_: nullcontext())
+        monkeypatch.setattr(launch._JobLauncher, "attach", self._run)
 
     def running(self) -> Any:
         job: Any = SimpleNamespace(name="job")
-        return launch.running(job, "head", wanted=ResumeSpec(), notify=print, step=print)
+        return launch.launch_job(job, "head", wanted=ResumeSpec(), notify=print, step=print)
 
     def call(self, where: str, *_: object, **__: object) -> JobPoll:
         if not self.glances:
@@ -182,7 +182,7 @@ def test_losing_the_terminal_does_not_stop_the_job(
             signals = SimpleNamespace(stop=ray, signal=number, cause=number.name)
             yield run, SimpleNamespace(notify=print, progress=print), signals
 
-    monkeypatch.setattr(on_cluster, "_running", running)
+    monkeypatch.setattr(on_cluster, "_open_cluster_run", running)
     job = JobText.read(
         write_job(tmp_path, store={"url": "kept"}), spread=ProcessCounts(), serve=True
     )

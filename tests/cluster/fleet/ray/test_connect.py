@@ -10,14 +10,14 @@ import grpc
 import psutil
 import pytest
 
-from tests.ports import rejecting
+from tests.ports import refusing_address
 from trilith.cluster.errors import ClusterUnreachableError
-from trilith.cluster.fleet.ray.connect import connected
+from trilith.cluster.fleet.ray.connect import connect_to_cluster
 
 pytestmark = pytest.mark.system
 
 
-def rejection(address: str, deadline_s: float = 10.0) -> str:
+def connect_error(address: str, deadline_s: float = 10.0) -> str:
     """What is said, within the deadline and with nothing of Ray's left behind."""
     import ray  # noqa: F401  # which may take longer than the rest
 
@@ -25,7 +25,7 @@ def rejection(address: str, deadline_s: float = 10.0) -> str:
     before, began_s = ray_children(), time.monotonic()
     with (
         pytest.raises(ClusterUnreachableError) as caught,
-        connected(address, deadline_s=deadline_s),
+        connect_to_cluster(address, deadline_s=deadline_s),
     ):
         pass
     assert time.monotonic() - began_s < deadline_s + 30.0  # Ray itself would try for minutes
@@ -39,12 +39,12 @@ def ray_children() -> set[int]:
 
 @pytest.mark.parametrize("scheme", ["", "ray://"])
 def test_refused_connection_is_reported(scheme: str) -> None:
-    assert "Connection refused" in rejection(scheme + rejecting())
+    assert "Connection refused" in connect_error(scheme + refusing_address())
 
 
 def test_unresponsive_address_times_out() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        said = rejection(f"127.0.0.1:{silent.getsockname()[1]}", deadline_s=1.0)
+        said = connect_error(f"127.0.0.1:{silent.getsockname()[1]}", deadline_s=1.0)
     assert "no response in 1 s; the service at that address is not Ray, or it is stuck" in said
 
 
@@ -54,14 +54,14 @@ def test_non_ray_service_at_the_address_is_reported(scheme: str, said: str) -> N
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
     try:
-        assert said in rejection(f"{scheme}127.0.0.1:{port}")
+        assert said in connect_error(f"{scheme}127.0.0.1:{port}")
     finally:
         server.stop(None)
 
 
 @pytest.mark.parametrize("address", ["nonsense", "host:", ":6379", "host:port"])
 def test_malformed_address_is_rejected(address: str) -> None:
-    assert "use auto, HOST:PORT or ray://HOST:PORT" in rejection(address)
+    assert "use auto, HOST:PORT or ray://HOST:PORT" in connect_error(address)
 
 
 def test_auto_address_fails_without_a_local_cluster(
@@ -69,12 +69,12 @@ def test_auto_address_fails_without_a_local_cluster(
 ) -> None:
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
-    assert "no cluster runs on this machine, and RAY_ADDRESS is not set" in rejection("auto")
+    assert "no cluster runs on this machine, and RAY_ADDRESS is not set" in connect_error("auto")
 
 
 def test_auto_address_uses_the_ray_address_variable(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAY_ADDRESS", rejecting())
-    assert rejecting() in rejection("auto")
+    monkeypatch.setenv("RAY_ADDRESS", refusing_address())
+    assert refusing_address() in connect_error("auto")
 
 
 def test_loopback_address_rewritten_by_ray_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,6 +83,6 @@ def test_loopback_address_rewritten_by_ray_is_reported(monkeypatch: pytest.Monke
     with socket.create_server(("127.0.0.1", 0)) as elsewhere, socket.socket() as unheard:
         port = elsewhere.getsockname()[1]
         unheard.bind(("127.0.0.2", port))  # ours too, and refuses
-        said = rejection(f"127.0.0.1:{port}")
+        said = connect_error(f"127.0.0.1:{port}")
     assert "Ray connects to 127.0.0.2 instead of 127.0.0.1" in said
     assert "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0" in said

@@ -25,12 +25,14 @@ class Coordinator:
         self.process = ActorProcess("here", 1)
         self.waits: list[tuple[str, float]] = []
         self.ended: list[str] = []
-        monkeypatch.setattr(coordination, "call", self._call)
+        monkeypatch.setattr(coordination, "call_actor", self._call)
         monkeypatch.setattr(coordination, "find_coordinator", lambda _: self)
         monkeypatch.setattr(
-            coordination, "begun_actors", lambda: {coordinator_name("job"): self.process}
+            coordination, "live_actors", lambda: {coordinator_name("job"): self.process}
         )
-        monkeypatch.setattr(coordination, "end_hung", lambda _, name: self.ended.append(name))
+        monkeypatch.setattr(
+            coordination, "kill_hung_actor", lambda _, name: self.ended.append(name)
+        )
 
     def _call(self, where: str, handle: object, method: str, deadline_s: float, *_: object) -> Any:
         assert handle is self

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from trilith.cluster.fleet.ray.events_place import latest
+from trilith.cluster.fleet.ray.events_place import last_written_node
 
 
 @pytest.mark.parametrize(
@@ -20,4 +20,4 @@ from trilith.cluster.fleet.ray.events_place import latest
 def test_most_recently_written_streams_are_resumed(
     written_s: dict[str, float | None], chosen: str | None
 ) -> None:
-    assert latest(written_s, "here") == chosen
+    assert last_written_node(written_s, "here") == chosen

@@ -33,7 +33,7 @@ def test_exit_cause_is_reported_once_ray_has_recorded_it(
     monkeypatch.setattr(exits, "recorded_exits", lambda: records)
     watcher = ActorWatcher(ManualClock(), said.append, 30.0)
     member = WatchedActor("replica-0", "job.replica-0", lambda: None, process="a", where=PROCESS)
-    watcher._gone(member, ActorUnavailableError("connection reset", None), 0.1)
+    watcher._handle_exit(member, ActorUnavailableError("connection reset", None), 0.1)
     watcher._explain_exits(1.0)
     assert said == ["replica-0 has exited; restarting it"]
     node["Alive"] = is_alive
@@ -42,7 +42,7 @@ def test_exit_cause_is_reported_once_ray_has_recorded_it(
         watcher._explain_exits(now_s)
     [_, explained] = said
     assert explained.startswith(f"replica-0 exited: {cause}")
-    assert cause in watcher.fault_of(member)
+    assert cause in watcher.actor_fault(member)
 
 
 @pytest.mark.parametrize("hang_s", [5.0, 30.0, 600.0])
@@ -50,7 +50,7 @@ def test_unresponsive_process_is_killed_only_after_the_hang_timeout(monkeypatch,
     killed, said = [], []
     monkeypatch.setattr(watch, "is_current_process", lambda: True)
     monkeypatch.setattr(watch, "_has_responded", lambda _: False)
-    monkeypatch.setattr(watch, "end_hung", lambda _, name: killed.append(name))
+    monkeypatch.setattr(watch, "kill_hung_actor", lambda _, name: killed.append(name))
     watcher = ActorWatcher(ManualClock(), said.append, hang_s)
     member = WatchedActor("events", "job.events", lambda: None, "handle", "a", hello_call="call")
     watcher._ping(member, hang_s - 0.1, 1.0)

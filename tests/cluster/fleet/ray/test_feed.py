@@ -41,6 +41,6 @@ def test_replicas_share_clicks_and_pages(cluster, tmp_path, start):
     other.click(first, first["items"][0])
     main_site.post(EVENTS, [{"item": "new"}, {"user": "ada", "item": first["items"][1]}])
     left = {*ITEMS, "new"} - {*first["items"][:2]}
-    until(lambda: all({*site.everything("ada")} == left for site in sites), "the events count")
+    until(lambda: all({*site.eligible_items("ada")} == left for site in sites), "the events count")
     code, _, rest = server.end(signal.SIGTERM)
     assert code == 0, rest

@@ -14,7 +14,7 @@ from tests.conditions import until
 from tests.e2e.jobs import write_job
 from tests.ports import free_port
 from trilith.cluster.admin.client import AdminClient
-from trilith.cluster.fleet.ray.launch import running
+from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
@@ -67,7 +67,7 @@ def test_replicas_are_held_while_data_are_bad(cluster: Cluster, tmp_path: Path) 
     )
     spread = ProcessCounts(shards=1, workers=1, replicas=1)
     with (
-        running(
+        launch_job(
             JobText.read(job, spread=spread),
             cluster.address,
             wanted=ResumeSpec(),
@@ -77,7 +77,7 @@ def test_replicas_are_held_while_data_are_bad(cluster: Cluster, tmp_path: Path) 
         AdminClient(admin) as target,
     ):
         has_begun = threading.Event()
-        run.follow(has_begun, lambda _: has_begun.set())
+        run.monitor(has_begun, lambda _: has_begun.set())
 
         def guard() -> GuardStatus:
             found = target.status().guard

@@ -7,16 +7,16 @@ import threading
 
 import pytest
 
-from tests.ports import rejecting
+from tests.ports import refusing_address
 from trilith.base.clock import SystemClock
-from trilith.cluster.fleet.ray.head import head_watched
+from trilith.cluster.fleet.ray.head import monitor_head_node
 
 pytestmark = pytest.mark.system
 
 TIMEOUT_S = 30.0
 
 
-def listening(port: int = 0) -> socket.socket:
+def open_listener(port: int = 0) -> socket.socket:
     listener = socket.create_server(("127.0.0.1", port))
     listener.listen(128)
     return listener
@@ -25,9 +25,9 @@ def listening(port: int = 0) -> socket.socket:
 def test_lost_head_node_is_reported_and_ends_the_command() -> None:
     said: list[str] = []
     ended = threading.Event()
-    listener = listening()
+    listener = open_listener()
     address = f"127.0.0.1:{listener.getsockname()[1]}"
-    with head_watched(
+    with monitor_head_node(
         address, said.append, SystemClock(), end=ended.set, poll_s=0.01, notify_s=0.0, lost_s=0.3
     ):
         listener.close()
@@ -42,7 +42,9 @@ def test_the_command_waits_for_the_head_almost_as_long_as_ray(
     monkeypatch.setenv("RAY_gcs_rpc_server_reconnect_timeout_s", "1")
     said: list[str] = []
     ended = threading.Event()
-    with head_watched(rejecting(), said.append, SystemClock(), end=ended.set, poll_s=0.01):
+    with monitor_head_node(
+        refusing_address(), said.append, SystemClock(), end=ended.set, poll_s=0.01
+    ):
         assert ended.wait(TIMEOUT_S)
     assert "has not responded for 0.75 s" in said[-1]
 
@@ -50,7 +52,7 @@ def test_the_command_waits_for_the_head_almost_as_long_as_ray(
 def test_responsive_head_node_causes_no_warning() -> None:
     said: list[str] = []
     accepted = threading.Event()
-    with listening() as listener:
+    with open_listener() as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
 
         def accept() -> None:
@@ -60,7 +62,7 @@ def test_responsive_head_node_causes_no_warning() -> None:
 
         thread = threading.Thread(target=accept)
         thread.start()
-        with head_watched(
+        with monitor_head_node(
             address,
             said.append,
             SystemClock(),

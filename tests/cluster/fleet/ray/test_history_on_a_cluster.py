@@ -11,13 +11,13 @@ from tests.cluster.fleet.counting import counts, newest
 from tests.e2e.twice import RECORDS, job, write_log
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.fleet.ray.launch import running
+from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job import load_job
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.ps.store.resume import ResumeSpec
-from trilith.ps.stream import stage_at
+from trilith.ps.stream import current_stage
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -39,7 +39,7 @@ def test_each_event_is_trained_on_once_from_history_or_the_live_stream(
     for folder in (once, again):
         folder.mkdir()
         write_log(folder, again=folder is again)
-    plain = resolve(load_job(job(once, **COUNTING)))
+    plain = resolve_plan(load_job(job(once, **COUNTING)))
     with LocalRun(plain, clock=SystemClock(), serve=False) as here:
         here.run()
     stages = {"history": LOG, "until": MIDDLE}
@@ -52,15 +52,15 @@ def test_each_event_is_trained_on_once_from_history_or_the_live_stream(
         ),
         list[str](),
     )
-    with running(
+    with launch_job(
         text, cluster.address, wanted=ResumeSpec(), notify=said.append, step=said.append
     ) as run:
-        poll = run.follow(threading.Event(), lambda _: None)
+        poll = run.monitor(threading.Event(), lambda _: None)
         outcome = run.finish()
     assert poll is not None
     assert poll.failure is None
     assert "the history is finished; continuing with the live stream" in said
     assert (outcome.progress.examples, outcome.progress.repeated) == (RECORDS, RECORDS // 3)
     manifest = newest(again)
-    assert stage_at(manifest.positions) == "live"
+    assert current_stage(manifest.positions) == "live"
     assert counts(again, text.config(), manifest) == counts(once, plain, newest(once))

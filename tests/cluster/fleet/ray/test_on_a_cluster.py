@@ -26,9 +26,9 @@ from tests.e2e import shop
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.logged_statistics import write_logged
 from tests.e2e.test_pair_counts import mean_error, paired_job
-from tests.e2e.test_recipe import SLATES, fitted, job_in, recipe_in, reported, saved_recipe
-from tests.e2e.tiers import WEEKLY, learn_base, write_weekly
-from tests.more import more
+from tests.e2e.test_recipe import SLATES, fitted, job_in, recipe_in, reported_recipe, saved_recipe
+from tests.e2e.tiers import WEEKLY, train_base_model, write_weekly
+from tests.more import extra_cases
 from tests.ray_cluster import NUM_CPUS
 from trilith.base.clock import SystemClock
 from trilith.base.errors import ShardUnavailableError, UnknownTableError
@@ -40,14 +40,14 @@ from trilith.cluster.errors import (
     UnfitNodesError,
 )
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.fleet.ray.connect import connected
-from trilith.cluster.fleet.ray.launch import running, stopping
+from trilith.cluster.fleet.ray.connect import connect_to_cluster
+from trilith.cluster.fleet.ray.launch import job_stopper, launch_job
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.errors import UnusableDataError
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.schema.operator_sections import ResourcesSection
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
@@ -76,7 +76,7 @@ TIMEOUT_S = 90.0
 def _nothing_is_left(cluster: Cluster) -> Iterator[None]:
     """Neither actors nor placement groups, whatever a test does."""
     yield
-    with connected(cluster.address):
+    with connect_to_cluster(cluster.address):
         import ray
         from ray.util.placement_group import placement_group_table
 
@@ -87,11 +87,11 @@ def _nothing_is_left(cluster: Cluster) -> Iterator[None]:
         assert groups == []
 
 
-def on(
+def run_on_cluster(
     cluster: Cluster, job: JobText, said: list[str] | None = None
 ) -> AbstractContextManager[ClusterRun]:
     heard = [] if said is None else said
-    return running(
+    return launch_job(
         job, cluster.address, wanted=ResumeSpec(), notify=heard.append, step=heard.append
     )
 
@@ -118,8 +118,8 @@ def test_an_actor_of_another_release_is_found_without_a_traceback(
     cluster: Cluster, monkeypatch
 ) -> None:
     """Ray pickles methods by name, and this release may have renamed one."""
-    with connected(cluster.address):
-        from trilith.cluster.fleet.ray.actors import NAMESPACE, end, find_actor
+    with connect_to_cluster(cluster.address):
+        from trilith.cluster.fleet.ray.actors import NAMESPACE, find_actor, kill_actor
 
         code = (
             "import ray, sys\nray.init(sys.argv[1], namespace=sys.argv[2])\n"
@@ -136,51 +136,51 @@ def test_an_actor_of_another_release_is_found_without_a_traceback(
             logging.getLogger("ray._private.function_manager"), "callHandlers", logged.append
         )
         assert hasattr(find_actor("old"), "phase")
-        end("old")
+        kill_actor("old")
         assert logged == []
 
 
 def test_remote_errors_are_reraised_unchanged(cluster: Cluster) -> None:
-    with connected(cluster.address):
+    with connect_to_cluster(cluster.address):
         import ray
 
-        from trilith.cluster.fleet.ray.calls import call
+        from trilith.cluster.fleet.ray.calls import call_actor
 
         actor = ray.remote(max_concurrency=2)(Faulty).remote()
         with pytest.raises(UnknownTableError) as caught:
-            call("shard-0.0", actor, "reject", TIMEOUT_S)
+            call_actor("shard-0.0", actor, "reject", TIMEOUT_S)
         assert type(caught.value) is UnknownTableError
         assert (caught.value.table, caught.value.known) == ("b", ["a"])
         with pytest.raises(ShardUnavailableError, match=r"no response to hang in 0\.1 s"):
-            call("shard-0.0", actor, "hang", 0.1)
+            call_actor("shard-0.0", actor, "hang", 0.1)
         with pytest.raises(ShardUnavailableError, match=r"shard-0\.0 is not responding"):
-            call("shard-0.0", actor, "die", TIMEOUT_S)
+            call_actor("shard-0.0", actor, "die", TIMEOUT_S)
         with pytest.raises(ShardUnavailableError, match="has not been started yet"):
-            call("shard-0.0", None, "reject", TIMEOUT_S)
+            call_actor("shard-0.0", None, "reject", TIMEOUT_S)
 
 
 def test_repeated_actor_lookups_do_not_leak_memory(cluster: Cluster) -> None:
     """As one is whose process is starting again: ten times a second."""
-    with connected(cluster.address):
+    with connect_to_cluster(cluster.address):
         import ray
 
-        from trilith.cluster.fleet.ray.actors import end, make_events
+        from trilith.cluster.fleet.ray.actors import kill_actor, make_events_actor
         from trilith.cluster.fleet.ray.names import events_name
 
         needs, requested = ResourcesSection(num_cpus=0), 100
         here = ray.get_runtime_context().get_node_id()
-        found = {make_events("idle", Faulty, (), needs, here)._actor_id for _ in range(3)}
+        found = {make_events_actor("idle", Faulty, (), needs, here)._actor_id for _ in range(3)}
         gc.collect()
         before = sys.getallocatedblocks()
         for _ in range(requested):
-            make_events("idle", Faulty, (), needs, here)
+            make_events_actor("idle", Faulty, (), needs, here)
         gc.collect()
         assert sys.getallocatedblocks() - before < 20 * requested
         assert len(found) == 1
-        end(events_name("idle"))
+        kill_actor(events_name("idle"))
 
 
-def small(folder: Path, spread: ProcessCounts, **changes: Any) -> JobText:
+def small_job(folder: Path, spread: ProcessCounts, **changes: Any) -> JobText:
     settings: dict[str, Any] = {
         "store": {"url": "kept"},
         "source": {"format": "synthetic", "records": 10_000, "partitions": 2},
@@ -199,10 +199,10 @@ def test_one_worker_and_one_shard_match_a_single_process_run(
     item = {"name": "item", "kind": "categorical", "column": "item_id"}
     age = {"name": "age", "kind": "numeric", "column": "user_age", "missing": 30, "scale": 50}
     write_weekly(tmp_path)
-    learn_base(tmp_path, 1_024)
+    train_base_model(tmp_path, 1_024)
 
     def on_store(store: str, features: list[dict[str, Any]], records: int) -> JobText:
-        return small(
+        return small_job(
             tmp_path,
             ProcessCounts(shards=1, workers=1),
             source={"format": "synthetic", "records": records, "partitions": 2},
@@ -214,7 +214,7 @@ def test_one_worker_and_one_shard_match_a_single_process_run(
         )
 
     def run_here(job: JobText) -> tuple[str, dict[str, Any], RunProgress]:
-        plan = resolve(load_job(job.file))
+        plan = resolve_plan(load_job(job.file))
         with LocalRun(plan, clock=SystemClock(), serve=False) as here:
             progress = here.run()
             return here.digest(), here.metrics.to_dict(), progress
@@ -223,8 +223,8 @@ def test_one_worker_and_one_shard_match_a_single_process_run(
     shutil.copytree(tmp_path / "here", tmp_path / "there")
     digest, metrics, expected = run_here(on_store("here", [age, item, user], 6_000))
     said: list[str] = []
-    with on(cluster, on_store("there", [age, item, user], 6_000), said) as run:
-        poll = run.follow(threading.Event(), lambda _: None)
+    with run_on_cluster(cluster, on_store("there", [age, item, user], 6_000), said) as run:
+        poll = run.monitor(threading.Event(), lambda _: None)
         outcome = run.finish(digest=True)
     assert poll is not None
     assert poll.failure is None
@@ -238,7 +238,7 @@ def test_one_worker_and_one_shard_match_a_single_process_run(
 
 
 def test_a_cluster_stores_the_recipe_of_model_fit(cluster: Cluster, tmp_path: Path) -> None:
-    found = reported("train", job_in(tmp_path, **SLATES), "--cluster", cluster.address)
+    found = reported_recipe("train", job_in(tmp_path, **SLATES), "--cluster", cluster.address)
     expected = saved_recipe(fitted(**SLATES["train"]), tmp_path / "saved")
     assert recipe_in(tmp_path / "store") == expected
     assert found["statistics"]["value"] == expected["statistics"]["value"]
@@ -246,7 +246,7 @@ def test_a_cluster_stores_the_recipe_of_model_fit(cluster: Cluster, tmp_path: Pa
 
 def test_a_cluster_learns_from_pair_counts(cluster: Cluster, tmp_path: Path) -> None:
     job = paired_job(tmp_path, cluster={"shards": 2})
-    assert reported("train", job, "--cluster", cluster.address)["pairs"]["value"] == 1
+    assert reported_recipe("train", job, "--cluster", cluster.address)["pairs"]["value"] == 1
     assert mean_error(job) < 0.2
 
 
@@ -254,17 +254,17 @@ def test_shard_that_dies_as_the_job_ends_is_retrained_to_the_end(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     """The job has no checkpoint yet, so the shard comes back empty."""
-    job = small(
+    job = small_job(
         tmp_path,
         ProcessCounts(shards=1, workers=1),
         store={"url": "kept", "checkpoint_every": "1h"},
     )
-    with on(cluster, job) as run:
+    with run_on_cluster(cluster, job) as run:
         import ray
 
         from trilith.cluster.fleet.ray.names import instance_name, member_name
 
-        run.follow(threading.Event(), lambda _: None)
+        run.monitor(threading.Event(), lambda _: None)
         shard = ray.get_actor(member_name(run.job.name, instance_name(0, 0)))
         os.kill(ray.get(shard.hello.remote()).pid, signal.SIGKILL)
         outcome = run.finish()
@@ -288,20 +288,20 @@ def test_a_pytorch_module_learns_and_recommends_as_in_one_process(
     here = shop.shop_job(tmp_path, **settings)
     shop.train(here)
     predictor, items = (
-        shop.stored(here).predictor(SystemClock()),
+        shop.open_job_store(here).predictor(SystemClock()),
         [{"item": f"i{n}"} for n in range(shop.ITEMS)],
     )
     expected = sorted(predictor.predict(shop.query(predictor, {"user": 1}, items)).probabilities)[
         :-6:-1
     ]
     there = shop.shop_job(tmp_path, **settings, store={"url": "there"})
-    with on(
+    with run_on_cluster(
         cluster,
         JobText.read(there, spread=ProcessCounts(shards=2, workers=1, replicas=1), serve=True),
     ) as run:
-        until(lambda: run.follow(threading.Event(), lambda _: None).serving, "a replica is there")
+        until(lambda: run.monitor(threading.Event(), lambda _: None).serving, "a replica is there")
         with PredictClient(
-            run.follow(threading.Event(), lambda _: None).serving, timeout_s=TIMEOUT_S
+            run.monitor(threading.Event(), lambda _: None).serving, timeout_s=TIMEOUT_S
         ) as client:
             until(lambda: client.get_model().ready, "the replica is ready")
             until(
@@ -314,7 +314,7 @@ def test_a_pytorch_module_learns_and_recommends_as_in_one_process(
         run.finish()
 
 
-@pytest.mark.parametrize("shards", [2, *more([1])])
+@pytest.mark.parametrize("shards", [2, *extra_cases([1])])
 def test_a_saved_model_is_served_with_its_own_predictions(
     cluster: Cluster, tmp_path: Path, shards: int
 ) -> None:
@@ -322,9 +322,11 @@ def test_a_saved_model_is_served_with_its_own_predictions(
     model, rows = model_of(features=columns, serve=serve).fit(clicks(3_000)), clicks(20, seed=1)
     model.save(tmp_path)
     spread = ProcessCounts(shards=shards, workers=1, replicas=1)
-    with on(cluster, JobText.read(tmp_path / "job.yaml", spread=spread, serve=True)) as run:
-        until(lambda: run.follow(threading.Event(), lambda _: None).serving, "a replica is there")
-        addresses = run.follow(threading.Event(), lambda _: None).serving
+    with run_on_cluster(
+        cluster, JobText.read(tmp_path / "job.yaml", spread=spread, serve=True)
+    ) as run:
+        until(lambda: run.monitor(threading.Event(), lambda _: None).serving, "a replica is there")
+        addresses = run.monitor(threading.Event(), lambda _: None).serving
         with PredictClient(addresses, timeout_s=TIMEOUT_S) as client:
             until(lambda: client.get_model().ready, "the replica is ready")
             served = client.predict({}, rows.select(columns).to_pylist()).probabilities
@@ -337,17 +339,17 @@ def test_replay_with_delayed_labels_matches_a_single_process_run(cluster, tmp_pa
     """Half the records carry statistics: packed for the cluster, and in separate columns for the process."""
     label = {"column": "click", "delay": "2s"}
     sections = {"label": label, "statistics": "auto", "train": IN_BATCHES}
-    names = resolve(parse_job(job_text(**sections))).examples.features.statistics.names
+    names = resolve_plan(parse_job(job_text(**sections))).examples.features.statistics.names
 
     def job_on(log: str) -> JobText:
         source, _ = write_logged(tmp_path / log, names, 10_000, 2, packed=log == "packed")
-        return small(tmp_path, ProcessCounts(shards=1, workers=1), **sections, **source)
+        return small_job(tmp_path, ProcessCounts(shards=1, workers=1), **sections, **source)
 
-    plan = resolve(load_job(job_on("separate").file), store=str(tmp_path / "here"))
+    plan = resolve_plan(load_job(job_on("separate").file), store=str(tmp_path / "here"))
     with LocalRun(plan, clock=SystemClock(), serve=False) as here:
         expected, digest = here.run(), here.digest()
-    with on(cluster, job_on("packed")) as run:
-        run.follow(threading.Event(), lambda _: None)
+    with run_on_cluster(cluster, job_on("packed")) as run:
+        run.monitor(threading.Event(), lambda _: None)
         outcome = run.finish(digest=True)
     assert (outcome.digest, outcome.progress.log_loss) == (digest, expected.log_loss)
     assert outcome.progress.examples == 10_000
@@ -360,12 +362,14 @@ def test_a_replay_with_delayed_labels_is_as_good_with_several_workers(cluster, t
         "statistics": "auto",
         "model": {"kind": "deepfm"},
     }
-    job = small(tmp_path, ProcessCounts(shards=2, workers=2), **sections, cluster={"workers": 2})
-    plan = resolve(load_job(job.file), store=str(tmp_path / "here"))
+    job = small_job(
+        tmp_path, ProcessCounts(shards=2, workers=2), **sections, cluster={"workers": 2}
+    )
+    plan = resolve_plan(load_job(job.file), store=str(tmp_path / "here"))
     with LocalRun(plan, clock=SystemClock(), serve=False) as here:
         expected = here.run()
-    with on(cluster, job) as run:
-        run.follow(threading.Event(), lambda _: None)
+    with run_on_cluster(cluster, job) as run:
+        run.monitor(threading.Event(), lambda _: None)
         progress = run.finish().progress
     assert (progress.examples, progress.quarantined) == (10_000, {})
     assert progress.log_loss == pytest.approx(expected.log_loss, rel=0.05)
@@ -374,15 +378,17 @@ def test_a_replay_with_delayed_labels_is_as_good_with_several_workers(cluster, t
 def test_unusable_data_ends_the_job_and_releases_its_resources(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    job = small(tmp_path, ProcessCounts(shards=1, workers=2), label={"column": "user_id"})
-    with on(cluster, job) as run:
-        poll = run.follow(threading.Event(), lambda _: None)
+    job = small_job(tmp_path, ProcessCounts(shards=1, workers=2), label={"column": "user_id"})
+    with run_on_cluster(cluster, job) as run:
+        poll = run.monitor(threading.Event(), lambda _: None)
         outcome = run.finish()
     assert poll is not None
     assert isinstance(poll.failure, UnusableDataError)
     assert "label.positive_if" in str(poll.failure)
     assert outcome.unsaved is None
-    newest = CheckpointCatalog(open_location(str(tmp_path / "kept"))).survey().newest
+    newest = (
+        CheckpointCatalog(open_location(str(tmp_path / "kept"))).take_inventory().newest_manifest
+    )
     assert newest is None or not any(newest.positions.values())
 
 
@@ -405,7 +411,7 @@ def attach_and_leave(run: ClusterRun) -> None:
     raise InterruptedError
 
 
-def until_named(named: set[str]) -> None:
+def wait_for_process_names(named: set[str]) -> None:
     """In ps, each process has a name of its own, but while Ray calls it."""
 
     def have_been_seen() -> bool:
@@ -421,7 +427,7 @@ def until_named(named: set[str]) -> None:
 def test_a_job_outlives_its_driver_can_be_attached_to_and_stopped(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    job = small(
+    job = small_job(
         tmp_path,
         ProcessCounts(),
         source={"format": "synthetic", "records": 1 << 40, "partitions": 2},
@@ -441,12 +447,17 @@ def test_a_job_outlives_its_driver_can_be_attached_to_and_stopped(
     finally:
         driver.kill()
         driver.communicate(timeout=TIMEOUT_S)
-    until_named({f"ray::small.{member}" for member in ("coordinator", "shard-0.0", "worker-0")})
+    wait_for_process_names(
+        {f"ray::small.{member}" for member in ("coordinator", "shard-0.0", "worker-0")}
+    )
     # The same job as a command line has it.
-    with pytest.raises(InterruptedError), on(cluster, job) as run:
+    with pytest.raises(InterruptedError), run_on_cluster(cluster, job) as run:
         attach_and_leave(run)
     other = JobText.read(Path(job.file), spread=ProcessCounts(), max_examples=7)
-    with pytest.raises(JobRunningError, match="started with different options"), on(cluster, other):
+    with (
+        pytest.raises(JobRunningError, match="started with different options"),
+        run_on_cluster(cluster, other),
+    ):
         pass
     attached = subprocess.Popen(
         [*command, "--cluster", cluster.address],
@@ -472,7 +483,7 @@ def test_a_job_outlives_its_driver_can_be_attached_to_and_stopped(
     again = CliRunner().invoke(app, ["stop", job.file, "--cluster", cluster.address])
     assert again.exit_code == 1
     assert "job small is not running on this cluster" in again.output
-    with pytest.raises(JobNotRunningError), stopping("small", cluster.address):
+    with pytest.raises(JobNotRunningError), job_stopper("small", cluster.address):
         pass
     assert counts(str(tmp_path / "kept"), job)
 
@@ -483,8 +494,8 @@ def test_undersized_cluster_reports_the_missing_resources(cluster: Cluster, tmp_
         "standby_apart": "required",
         "resources": {"worker": {"num_cpus": 3, "custom": {"ssd": 1}}},
     }
-    job = small(tmp_path, ProcessCounts(standbys=3, workers=2), cluster=section)
-    with pytest.raises(ClusterTooSmallError) as caught, on(cluster, job):
+    job = small_job(tmp_path, ProcessCounts(standbys=3, workers=2), cluster=section)
+    with pytest.raises(ClusterTooSmallError) as caught, run_on_cluster(cluster, job):
         pass
     said = str(caught.value)
     assert "needed: shard 0 and its standby: 4 × 1 CPU each, on separate machines" in said
@@ -501,46 +512,46 @@ def test_coordinator_is_placed_before_other_processes_fill_this_machine(
     """Each of three processes needs all CPUs of a machine. They used to get them, and the coordinator waited for ever."""
     whole = {"num_cpus": NUM_CPUS}
     section = {"start_timeout": "1s", "resources": {"worker": whole, "shard": whole}}
-    job = small(tmp_path, ProcessCounts(workers=2), cluster=section)
-    with pytest.raises(ClusterTooSmallError) as caught, on(cluster, job):
+    job = small_job(tmp_path, ProcessCounts(workers=2), cluster=section)
+    with pytest.raises(ClusterTooSmallError) as caught, run_on_cluster(cluster, job):
         pass
     assert "needed: the coordinator" not in str(caught.value)
 
 
-@pytest.mark.parametrize("memory", [None, *more(["100MiB"])])
+@pytest.mark.parametrize("memory", [None, *extra_cases(["100MiB"])])
 def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
     cluster: Cluster, tmp_path: Path, memory: str | None
 ) -> None:
-    job = small(
+    job = small_job(
         tmp_path, ProcessCounts(), cluster={"resources": {"coordinator": {"memory": memory}}}
     )
     plan = job.config().cluster
-    with connected(cluster.address):
+    with connect_to_cluster(cluster.address):
         import ray
 
         from trilith.cluster.fleet.ray.actors import make_coordinator
-        from trilith.cluster.fleet.ray.ending import end_all
+        from trilith.cluster.fleet.ray.ending import kill_job_actors
         from trilith.cluster.fleet.ray.internals import free_by_node
         from trilith.cluster.fleet.ray.placement import (
             PlacementRequest,
             coordinator_placement,
-            reserve,
+            reserve_groups,
         )
 
         here = ray.get_runtime_context().get_node_id()
 
         def start() -> str:
             try:
-                reserve([coordinator_placement("small", plan)], TIMEOUT_S, print)
+                reserve_groups([coordinator_placement("small", plan)], TIMEOUT_S, print)
                 actor = make_coordinator("small", Faulty, (), plan.resources.coordinator)
                 return ray.get(actor.node.remote(), timeout=TIMEOUT_S)
             finally:
-                end_all("small", SystemClock())
+                kill_job_actors("small", SystemClock())
 
         assert start() == here
         whole = ResourcesSection(num_cpus=NUM_CPUS)
         until(lambda: free_by_node()[here].get("CPU") == NUM_CPUS, "the room to be free")
-        reserve(
+        reserve_groups(
             [PlacementRequest("small.workers", "", whole, 1, "preferred", here)], TIMEOUT_S, print
         )
         assert start() != here
@@ -563,7 +574,7 @@ def test_machines_that_cannot_join_the_job_are_reported(
     )
     # Else Ray has workers look for modules where this process does.
     monkeypatch.chdir(tmp_path)
-    job = small(tmp_path, ProcessCounts(), store={"url": "dir://kept"})
+    job = small_job(tmp_path, ProcessCounts(), store={"url": "dir://kept"})
     other_code = cluster.add_node(
         num_cpus=1, node_name="old", env_vars={"PYTHONPATH": str(altered)}
     )
@@ -573,7 +584,7 @@ def test_machines_that_cannot_join_the_job_are_reported(
         env_vars={"FSSPEC_DIR_PATH": str(tmp_path / "there")},
     )
     try:
-        with pytest.raises(UnfitNodesError) as caught, on(cluster, job):
+        with pytest.raises(UnfitNodesError) as caught, run_on_cluster(cluster, job):
             pass
     finally:
         cluster.remove_node(other_code, allow_graceful=False)

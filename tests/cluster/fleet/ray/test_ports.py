@@ -23,9 +23,9 @@ def test_a_restore_is_awaited_until_it_makes_no_progress(monkeypatch):
 
 
 def fleet_of(monkeypatch, workers=1):
-    for name, result in {"saved_size": None, "replica_groups": {}, "groups_held": []}.items():
+    for name, result in {"load_process_counts": None, "replica_groups": {}, "job_groups": []}.items():
         monkeypatch.setattr(ray_fleet, name, Mock(return_value=result))
-    for name in ("_reserve", "_wait_ready"):
+    for name in ("_reserve", "_wait_until_ready"):
         monkeypatch.setattr(ray_fleet.RayFleet, name, Mock())
     monkeypatch.setattr(ray, "get", Mock())
     factory = Mock(events=None, rows_bytes=lambda shards: 800 // shards)
@@ -51,9 +51,9 @@ def test_surplus_shards_do_not_lower_the_share_of_the_others(monkeypatch):
     placed = [Placed("a", "shard", str(number)) for number in range(4)] + [
         Placed("a", "worker", "3")
     ]
-    monkeypatch.setattr(Spreader, "placed", lambda _: placed)
+    monkeypatch.setattr(Spreader, "placed_processes", lambda _: placed)
     monkeypatch.setattr(ray, "nodes", lambda: [{"NodeID": "a", "Resources": {"memory": 9.0}}])
-    assert actor_factory._machines(Mock(), 2) == [(9, ["shard", "shard", "worker"])]
+    assert actor_factory._machine_memory_and_roles(Mock(), 2) == [(9, ["shard", "shard", "worker"])]
 
 
 @pytest.mark.parametrize(("workers", "calls"), [(2, 1), (33, 0)])

@@ -9,14 +9,14 @@ import pytest
 
 from tests.e2e.jobs import write_job
 from trilith.cluster.fleet.ray.names import (
-    belongs_to,
+    belongs_to_job,
     coordinator_name,
-    first_replica_in,
     member_name,
-    replacing_name,
+    parse_first_replica,
+    parse_replica_name,
+    replacement_lock_name,
     replica_group_name,
     replica_name,
-    replica_named,
     shard_group_name,
 )
 from trilith.cluster.fleet.ray.shipping import JobText
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def shipped(folder: Path, *, spread: ProcessCounts | None = None, **changes: Any) -> JobText:
+def shipped_job(folder: Path, *, spread: ProcessCounts | None = None, **changes: Any) -> JobText:
     options = {name: changes.pop(name) for name in ("store", "serve") if name in changes}
     file = write_job(folder, **{"store": {"url": "${WHERE:-kept}"}, **changes})
     return JobText.read(file, spread=spread or ProcessCounts(), **options)
@@ -36,7 +36,7 @@ def test_shipped_job_resolves_to_the_same_plan_in_another_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WHERE", "there")
-    job = shipped(tmp_path, spread=ProcessCounts(shards=3))
+    job = shipped_job(tmp_path, spread=ProcessCounts(shards=3))
     here = job.config()
     monkeypatch.delenv("WHERE")
     monkeypatch.chdir("/")
@@ -53,7 +53,7 @@ def test_explicit_store_is_found_from_any_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    job = shipped(tmp_path, store="other")
+    job = shipped_job(tmp_path, store="other")
     monkeypatch.chdir("/")
     store = job.config().store
     assert store is not None
@@ -67,7 +67,7 @@ def test_explicit_store_is_found_from_any_directory(
 def test_replicas_match_the_requested_count(
     tmp_path: Path, section: int | None, requested: int | None, serve: bool, replicas: int
 ) -> None:
-    job = shipped(
+    job = shipped_job(
         tmp_path,
         spread=ProcessCounts(replicas=requested),
         serve=serve,
@@ -75,38 +75,38 @@ def test_replicas_match_the_requested_count(
     )
     plan = job.config()
     assert plan.cluster.replicas == replicas
-    assert len(plan.serve.servers) == replicas
+    assert len(plan.serve.replica_configs) == replicas
 
 
 def test_changed_options_or_job_file_count_as_a_different_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = shipped(tmp_path)
-    assert job.difference(shipped(tmp_path)) is None
-    said = job.difference(shipped(tmp_path, spread=ProcessCounts(shards=2)))
+    job = shipped_job(tmp_path)
+    assert job.difference(shipped_job(tmp_path)) is None
+    said = job.difference(shipped_job(tmp_path, spread=ProcessCounts(shards=2)))
     assert said is not None
     assert "different options" in said
     monkeypatch.setenv("WHERE", "there")
-    assert job.difference(shipped(tmp_path)) == said
-    said = job.difference(shipped(tmp_path, train={"batch_size": 7}))
+    assert job.difference(shipped_job(tmp_path)) == said
+    said = job.difference(shipped_job(tmp_path, train={"batch_size": 7}))
     assert said is not None
     assert "its job file differs" in said
 
 
 def test_actor_names_identify_their_job() -> None:
     for name in (coordinator_name("a"), shard_group_name("a", 3), member_name("a", "shard-3.1")):
-        assert belongs_to("a", name)
-        assert not belongs_to("b", name)
-    assert not belongs_to("a", coordinator_name("a.b"))
-    assert not belongs_to("a.b", coordinator_name("a"))
+        assert belongs_to_job("a", name)
+        assert not belongs_to_job("b", name)
+    assert not belongs_to_job("a", coordinator_name("a.b"))
+    assert not belongs_to_job("a.b", coordinator_name("a"))
 
 
 @pytest.mark.parametrize("later", [0, 12])
 def test_replica_and_placement_group_names_round_trip(later: int) -> None:
     actor, room = replica_name("a", 3, later), replica_group_name("a", later)
-    assert (replica_named("a", actor), first_replica_in("a", room)) == ((3, later), later)
-    assert (replica_named("a", room), first_replica_in("a", actor)) == (None, None)
-    assert [belongs_to("a", name) for name in (actor, room, replacing_name("a"))] == [
+    assert (parse_replica_name("a", actor), parse_first_replica("a", room)) == ((3, later), later)
+    assert (parse_replica_name("a", room), parse_first_replica("a", actor)) == (None, None)
+    assert [belongs_to_job("a", name) for name in (actor, room, replacement_lock_name("a"))] == [
         True,
         True,
         False,

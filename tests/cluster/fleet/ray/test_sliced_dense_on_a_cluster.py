@@ -11,7 +11,7 @@ from tests.conditions import until
 from tests.e2e import shop
 from tests.e2e.test_sliced_dense import NEVER, dense_in, sliced_in
 from trilith.base.clock import SystemClock
-from trilith.cluster.fleet.ray.launch import running
+from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.dense import slices as dense_slices
@@ -41,15 +41,15 @@ def test_cluster_slices_an_unsliced_checkpoint_and_matches_one_process(cluster, 
         shop.train(job_of("here", 200))
         shutil.copytree(tmp_path / "here", tmp_path / "there")
         shop.train(here := job_of("here", 600))
-    predictor = shop.stored(here).predictor(SystemClock())
+    predictor = shop.open_job_store(here).predictor(SystemClock())
     expected = pytest.approx(predictor.predict(shop.query(predictor, *ASKED)).probabilities, 1e-5)
 
     spread = ProcessCounts(shards=2, workers=1, replicas=1)
     there = JobText.read(job_of("there", 600), spread=spread, serve=True)
-    with running(there, cluster.address, wanted=ResumeSpec(), notify=print, step=print) as run:
+    with launch_job(there, cluster.address, wanted=ResumeSpec(), notify=print, step=print) as run:
 
         def addresses():
-            return run.follow(threading.Event(), lambda _: None).serving
+            return run.monitor(threading.Event(), lambda _: None).serving
 
         until(addresses, "a replica is there")
         with PredictClient(addresses(), timeout_s=60.0) as client:

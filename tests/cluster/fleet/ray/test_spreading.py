@@ -28,9 +28,9 @@ class Ray:
             "reserve": self._reserve,
             "release": lambda _, names: [self.groups.pop(name, None) for name in names],
             "wait_released": lambda *_: True,
-            "groups_held": lambda _: [*self.groups],
+            "job_groups": lambda _: [*self.groups],
             "free_by_node": self._free,
-            "free_without": self._free,
+            "free_resources_without": self._free,
             "bundle_nodes": lambda _: [
                 (name, number, node)
                 for name, (_, nodes) in self.groups.items()

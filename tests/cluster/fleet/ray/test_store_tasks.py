@@ -14,14 +14,14 @@ import pytest
 from tests.ps.store.models import Job
 from trilith.base.clock import SystemClock
 from trilith.base.errors import FileMissingError, StoreUnavailableError
-from trilith.cluster.fleet.ray.connect import connected
+from trilith.cluster.fleet.ray.connect import connect_to_cluster
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.identity import ensure_identity
 from trilith.ps.store.maintenance import _compact_chain
 from trilith.ps.store.names import BASES
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.reshard import reshard_bases
-from trilith.ps.store.tasks import StoreTask, run_in_place
+from trilith.ps.store.tasks import StoreTask, run_tasks_serially
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -40,7 +40,7 @@ MEMORY_BYTES = 1 << 20
 @pytest.fixture
 def _cpus_are_reserved(cluster: Cluster) -> Iterator[None]:
     """Connect to a cluster whose every CPU is in the placement group of shard 0."""
-    with connected(cluster.address):
+    with connect_to_cluster(cluster.address):
         import ray
         from ray.util.placement_group import placement_group, remove_placement_group
 
@@ -55,7 +55,7 @@ def _cpus_are_reserved(cluster: Cluster) -> Iterator[None]:
             remove_placement_group(group)
 
 
-def on_ray(folder: Path, *, is_closed: bool = False, **options: Any) -> RunTasks:
+def make_ray_tasks(folder: Path, *, is_closed: bool = False, **options: Any) -> RunTasks:
     from trilith.cluster.fleet.ray.store_tasks import RayTasks
 
     return RayTasks("job", str(folder), SystemClock(), lambda: is_closed, **options)
@@ -90,7 +90,7 @@ def test_remote_tasks_write_the_same_bytes_even_if_one_is_killed(
         job.learn(3)
         job.seal()
     shutil.copytree(here.url, there.url)
-    manifest, run, logs = job.commit(), on_ray(tmp_path / "there"), []
+    manifest, run, logs = job.commit(), make_ray_tasks(tmp_path / "there"), []
 
     def logged(location: Location, tasks: Sequence[StoreTask[Any]], on_written: Any = None) -> Any:
         wrapped = []
@@ -118,7 +118,7 @@ def test_remote_tasks_write_the_same_bytes_even_if_one_is_killed(
         files = {file.name: location.read(file.name) for file in location.list(BASES)}
         return sizes, made, progress[-1], files
 
-    assert rewrite(there, logged) == rewrite(here, run_in_place)
+    assert rewrite(there, logged) == rewrite(here, run_tasks_serially)
     assert [len(pids(log)) for log in logs] == [2, 1, 1, 1, 1, 1, 1]
     assert os.getpid() not in {pid for log in logs for pid in pids(log)}
     with pytest.raises(FileMissingError) as caught:
@@ -134,11 +134,11 @@ def test_a_stopped_task_is_retried_and_failures_end(tmp_path: Path) -> None:
     task = StoreTask("listing", 0, lambda location, _: len(location.list()))
     stopped = replace(task, run=partial(attempt, log, signal.SIGSTOP, task))
     try:
-        assert on_ray(tmp_path / "store", timeout_s=20.0)(location, [stopped]) == [1]
+        assert make_ray_tasks(tmp_path / "store", timeout_s=20.0)(location, [stopped]) == [1]
         assert len(pids(log)) == 2
     finally:
         os.kill(pids(log)[0], signal.SIGKILL)
     with pytest.raises(StoreUnavailableError, match=r"failed 3 times.* cannot find the job's"):
-        on_ray(tmp_path / "elsewhere")(location, [task])
+        make_ray_tasks(tmp_path / "elsewhere")(location, [task])
     with pytest.raises(StoreUnavailableError, match="cancelled"):
-        on_ray(tmp_path / "store", is_closed=True)(location, [task])
+        make_ray_tasks(tmp_path / "store", is_closed=True)(location, [task])

@@ -42,7 +42,7 @@ class SilentAtFirst:
             threading.Event().wait()
         return Greeting(str(os.getpid()))
 
-    def stay(self) -> None:
+    def wait_stopped(self) -> None:
         threading.Event().wait()
 
 

@@ -26,13 +26,13 @@ FIELD_ID = b"PARQUET:field_id"
 
 
 @dataclass(frozen=True, slots=True)
-class _Binding:
+class _ColumnBinding:
     """The mapping of a table column to a field of one file. If `stored` is None, every row has `value`."""
 
     column: Column
     stored: Any = None
     value: Any = None
-    children: Mapping[str, _Binding] = field(default_factory=dict)
+    children: Mapping[str, _ColumnBinding] = field(default_factory=dict)
 
 
 def child_fields(kind: Any) -> list[Any]:
@@ -61,35 +61,39 @@ class MappedTable:
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         paths = [(name,) for name in self._columns] if paths is None else paths
         fields: Any = self._stored.schema
-        bound = {path[0]: self._bind(self._columns[path[0]], list(fields), "") for path in paths}
+        bound = {
+            path[0]: self._bind_column(self._columns[path[0]], list(fields), "") for path in paths
+        }
         wanted = {found for path in paths if (found := _stored_path(bound, path))}
         # Without any column, the number of rows would be lost.
         for first, batch in self._stored.batches(sorted(wanted) or [(fields[0].name,)], begin):
             arrays = dict(zip(batch.schema.names, batch.columns, strict=True))
-            mapped = [_values(column, arrays, batch.num_rows) for column in bound.values()]
+            mapped = [_column_values(column, arrays, batch.num_rows) for column in bound.values()]
             yield first, pa.RecordBatch.from_arrays(mapped, names=list(bound))
 
-    def _bind(self, column: Column, fields: Sequence[Any], prefix: str) -> _Binding:
+    def _bind_column(self, column: Column, fields: Sequence[Any], prefix: str) -> _ColumnBinding:
         name = prefix + column.name
         if name in self._file.constants:
-            return _Binding(column, value=self._file.constants[name])
-        stored = self._find(column, fields, name)
+            return _ColumnBinding(column, value=self._file.constants[name])
+        stored = self._find_stored_field(column, fields, name)
         if stored is None:
-            return _Binding(column, value=pa.scalar(column.default, column.type))
+            return _ColumnBinding(column, value=pa.scalar(column.default, column.type))
         return self._bind_children(column, stored, f"{name}.")
 
-    def _bind_children(self, column: Column, stored: Any, prefix: str) -> _Binding:
+    def _bind_children(self, column: Column, stored: Any, prefix: str) -> _ColumnBinding:
         inner = child_fields(stored.type)
         if pt.is_struct(column.type) and pt.is_struct(stored.type):
-            children = [self._bind(child, inner, prefix) for child in column.children]
+            children = [self._bind_column(child, inner, prefix) for child in column.children]
         elif len(inner) == len(column.children) and not pt.is_struct(stored.type):
             pairs = zip(column.children, inner, strict=True)
             children = [self._bind_children(child, own, prefix) for child, own in pairs]
         else:
             children = []
-        return _Binding(column, stored, children={child.column.name: child for child in children})
+        return _ColumnBinding(
+            column, stored, children={child.column.name: child for child in children}
+        )
 
-    def _find(self, column: Column, fields: Sequence[Any], name: str) -> Any:
+    def _find_stored_field(self, column: Column, fields: Sequence[Any], name: str) -> Any:
         by_id = {
             int(candidate.metadata[FIELD_ID]): candidate
             for candidate in fields
@@ -111,7 +115,7 @@ class MappedTable:
         return found[0] if found else None
 
 
-def _stored_path(bound: Mapping[str, _Binding], path: ColumnPath) -> ColumnPath:
+def _stored_path(bound: Mapping[str, _ColumnBinding], path: ColumnPath) -> ColumnPath:
     """Translate a column path from the table's names to the file's, stopping at a field that the file lacks."""
     binding = bound.get(path[0]) if path else None
     if binding is None or binding.stored is None:
@@ -120,16 +124,16 @@ def _stored_path(bound: Mapping[str, _Binding], path: ColumnPath) -> ColumnPath:
     return (binding.stored.name, *rest)
 
 
-def _values(binding: _Binding, arrays: Mapping[str, Any], rows: int) -> Any:
+def _column_values(binding: _ColumnBinding, arrays: Mapping[str, Any], rows: int) -> Any:
     """Return a column's values. Fields of a struct that were not read are null."""
     if binding.stored is not None and binding.stored.name in arrays:
-        return _mapped(binding, arrays[binding.stored.name])
+        return _apply_binding(binding, arrays[binding.stored.name])
     if binding.value is not None and binding.value.is_valid:
         return pa.repeat(binding.value, rows)
     return pa.nulls(rows, binding.column.type)
 
 
-def _is_unchanged(binding: _Binding) -> bool:
+def _is_unchanged(binding: _ColumnBinding) -> bool:
     children = binding.children.values()
     if children and pt.is_struct(binding.stored.type):
         stored = [child.stored.name if child.stored is not None else None for child in children]
@@ -138,20 +142,22 @@ def _is_unchanged(binding: _Binding) -> bool:
     return all(map(_is_unchanged, children))
 
 
-def _mapped(binding: _Binding, array: Any) -> Any:
+def _apply_binding(binding: _ColumnBinding, array: Any) -> Any:
     if _is_unchanged(binding):
         return array
     children = list(binding.children.values())
     nulls = array.is_null() if array.null_count else None
     if pt.is_struct(array.type):
         arrays = {name: array.field(name) for name in array.type.names}
-        members = [_values(child, arrays, len(array)) for child in children]
+        members = [_column_values(child, arrays, len(array)) for child in children]
         return pa.StructArray.from_arrays(members, list(binding.children), mask=nulls)
     if pt.is_fixed_size_list(array.type):
         array = array.cast(pa.list_(array.type.value_type))
     # Arrow accepts a mask only with offsets that are not a slice.
     offsets: Any = pc.add(array.offsets, pa.scalar(0, array.offsets.type))
     if pt.is_map(array.type):
-        keys, items = (_mapped(child, array.values.field(i)) for i, child in enumerate(children))
+        keys, items = (
+            _apply_binding(child, array.values.field(i)) for i, child in enumerate(children)
+        )
         return pa.MapArray.from_arrays(offsets, keys, items, mask=nulls)
-    return type(array).from_arrays(offsets, _mapped(children[0], array.values), mask=nulls)
+    return type(array).from_arrays(offsets, _apply_binding(children[0], array.values), mask=nulls)

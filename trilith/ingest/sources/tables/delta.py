@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.constant_columns import path_values
+from trilith.ingest.sources.constant_columns import hive_values
 from trilith.ingest.sources.table_logs import DELTA_LOG
 from trilith.ingest.sources.tables.columns import child_fields
 from trilith.ingest.sources.tables.lake_table import Column, Commit, LakeTable, TableFile
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64
     from trilith.ingest.sources.constant_columns import Constants
-    from trilith.ingest.sources.tables.lake_table import Bounds, Folder
+    from trilith.ingest.sources.tables.lake_table import Bounds, TableFolder
 
 # The reader features that this module and the library implement together.
 _KNOWN_FEATURES = frozenset(
@@ -49,16 +49,16 @@ _COMMITS_AT_ONCE = 32
 _TRUNCATION = timedelta(milliseconds=1)
 
 
-def open_delta(url: str, folder: Folder) -> LakeTable:
+def open_delta(url: str, folder: TableFolder) -> LakeTable:
     """Open the newest version of a table.
 
     Raises ImportError without the library, SourceSpecError for unsupported tables, and the library's errors.
     """
-    return _Table(url, folder).current()
+    return _DeltaTableAdapter(url, folder).current_snapshot()
 
 
-class _Table:
-    def __init__(self, url: str, folder: Folder) -> None:
+class _DeltaTableAdapter:
+    def __init__(self, url: str, folder: TableFolder) -> None:
         from deltalake import DeltaTable
 
         # The library does not allow a plain HTTP endpoint by itself.
@@ -76,38 +76,38 @@ class _Table:
         mode = table.metadata().configuration.get(f"{_MAPPING}.mode", "none").lower()
         schema: Any = pa.schema(table.schema().to_arrow())
         fields = json.loads(table.schema().to_json())["fields"]
-        self._columns = [_column(*pair, mode) for pair in zip(fields, schema, strict=True)]
+        self._columns = [_to_column(*pair, mode) for pair in zip(fields, schema, strict=True)]
         # Partition values and statistics are logged under physical names.
-        self._logged = {
+        self._by_physical_name = {
             name: column for column in self._columns for name in column.stored_names or ()
         }
 
-    def current(self) -> LakeTable:
+    def current_snapshot(self) -> LakeTable:
         actions: Any = pa.table(self._table.get_add_actions())
         return LakeTable(
-            files=sorted(self._files(actions), key=lambda file: file.path),
+            files=sorted(self._table_files(actions), key=lambda file: file.path),
             columns=self._columns,
-            deleted=self._deleted(actions),
-            commits=self._commits,
+            deleted=self._deleted_rows(actions),
+            commits=self._iter_commits,
             stored_files=self._stored_files,
             oldest_files=self._oldest_files,
         )
 
-    def _locate(self, logged: str) -> tuple[str, str, Any]:
+    def _resolve_path(self, logged: str) -> tuple[str, str, Any]:
         """Resolve a path of the log: a URI that is relative to the table, or absolute, as in a shallow clone."""
         path = unquote(logged)
         if _ABSOLUTE.match(logged):
             return self._folder.locate(path)
         return path, f"{self._folder.root}/{path}", self._folder.filesystem
 
-    def _files(self, actions: Any) -> list[TableFile]:
+    def _table_files(self, actions: Any) -> list[TableFile]:
         names = [
             name for name in ("path", "num_records", "partition") if name in actions.schema.names
         ]
         types = {column.name: column.type for column in self._columns}
         return [
             TableFile(
-                *self._locate(action["path"]),
+                *self._resolve_path(action["path"]),
                 action.get("num_records"),
                 {
                     name: pa.scalar(value, types[name])
@@ -118,12 +118,14 @@ class _Table:
             for action in actions.select(names).to_pylist()
         ]
 
-    def _deleted(self, actions: Any) -> Mapping[str, I64]:
+    def _deleted_rows(self, actions: Any) -> Mapping[str, I64]:
         if "deletion_vector" not in actions.schema.names:
             return {}
         base = self._table.table_uri
         names = {
-            _plain_url(path if _ABSOLUTE.match(path) else base + path): self._locate(path)[0]
+            _normalize_url(path if _ABSOLUTE.match(path) else base + path): self._resolve_path(
+                path
+            )[0]
             for path in actions["path"].filter(actions["deletion_vector"].is_valid()).to_pylist()
         }
         found = {}
@@ -135,7 +137,7 @@ class _Table:
                 batch["filepath"].to_pylist(), batch["selection_vector"], strict=True
             ):
                 mask = kept.values.to_numpy(zero_copy_only=False)
-                found[names.get(_plain_url(uri), "")] = np.flatnonzero(~mask).astype(np.int64)
+                found[names.get(_normalize_url(uri), "")] = np.flatnonzero(~mask).astype(np.int64)
         if missing := sorted({*names.values()} - found.keys()):
             raise SourceSpecError(
                 f"the deletion vector of {missing[0]} was not found. Apply it with REORG TABLE ... APPLY (PURGE)"
@@ -144,7 +146,7 @@ class _Table:
 
     def _stored_files(self) -> Sequence[TableFile]:
         return [
-            replace(file, constants=self._constants(path_values(file.partition)))
+            replace(file, constants=self._partition_constants(hive_values(file.partition)))
             for file in self._folder.files()
         ]
 
@@ -153,9 +155,9 @@ class _Table:
         versions = [int(found[1]) for found in map(_CHECKPOINT.search, paths) if found]
         if not versions:
             return ()
-        return self._files(pa.table(self._load(version=min(versions)).get_add_actions()))
+        return self._table_files(pa.table(self._load(version=min(versions)).get_add_actions()))
 
-    def _commits(self) -> Iterator[Commit]:
+    def _iter_commits(self) -> Iterator[Commit]:
         for newest in range(self._table.version(), -1, -_COMMITS_AT_ONCE):
             versions = range(newest, max(-1, newest - _COMMITS_AT_ONCE), -1)
             paths = [f"{self._folder.root}/{DELTA_LOG}/{version:020}.json" for version in versions]
@@ -165,11 +167,11 @@ class _Table:
                     return
                 if isinstance(content, Exception):
                     raise content
-                yield self._commit(
+                yield self._parse_commit(
                     [json.loads(line) for line in content.splitlines() if line.strip()]
                 )
 
-    def _commit(self, actions: Sequence[Any]) -> Commit:
+    def _parse_commit(self, actions: Sequence[Any]) -> Commit:
         adds, removes = (
             {unquote(action[kind]["path"]): action[kind] for action in actions if action.get(kind)}
             for kind in ("add", "remove")
@@ -180,40 +182,46 @@ class _Table:
         if is_compaction and not removes:  # only the metadata of files changed
             return Commit((), ())
         # A file that gets another deletion vector is removed and added again.
-        added = [self._file(action) for path, action in adds.items() if path not in removes]
-        removed = [self._file(action) for path, action in removes.items() if path not in adds]
+        added = [
+            self._to_table_file(action) for path, action in adds.items() if path not in removes
+        ]
+        removed = [
+            self._to_table_file(action) for path, action in removes.items() if path not in adds
+        ]
         info: Any = next(
             (action["commitInfo"] for action in actions if action.get("commitInfo")), {}
         )
         inserted, updated = (0, 0) if is_compaction else _row_counts(info)
         return Commit(added, removed, inserted, updated, is_compaction)
 
-    def _file(self, action: Any) -> TableFile:
+    def _to_table_file(self, action: Any) -> TableFile:
         stats = json.loads(action.get("stats") or "{}")
         values = action.get("partitionValues")
         return TableFile(
-            *self._locate(action["path"]),
+            *self._resolve_path(action["path"]),
             stats.get("numRecords") if values is not None else None,
-            self._constants(values or {}),
-            partial(self._bounds, action.get("stats")),
+            self._partition_constants(values or {}),
+            partial(self._column_bounds, action.get("stats")),
             frozenset(values or ()),
         )
 
-    def _constants(self, values: Mapping[str, str | None]) -> Constants:
+    def _partition_constants(self, values: Mapping[str, str | None]) -> Constants:
         found = {}
         for name, text in values.items():
-            if (column := self._logged.get(name)) is not None:
+            if (column := self._by_physical_name.get(name)) is not None:
                 with suppress(pa.ArrowException):  # the column had another type then
-                    found[column.name] = _parsed(text or None, column.type)
+                    found[column.name] = _parse_log_value(text or None, column.type)
         return found
 
-    def _bounds(self, stats: str | None) -> Bounds:
+    def _column_bounds(self, stats: str | None) -> Bounds:
         logged, found = json.loads(stats or "{}"), {}
-        for name, column in self._logged.items():
+        for name, column in self._by_physical_name.items():
             values = [(logged.get(side) or {}).get(name) for side in ("minValues", "maxValues")]
             if has_bounds(column.type) and None not in values:
                 with suppress(pa.ArrowException, OverflowError):
-                    low, high = (_parsed(str(value), column.type).as_py() for value in values)
+                    low, high = (
+                        _parse_log_value(str(value), column.type).as_py() for value in values
+                    )
                     is_time = pa.types.is_timestamp(column.type)
                     found[column.name] = (
                         (low - _TRUNCATION, high + _TRUNCATION) if is_time else (low, high)
@@ -221,7 +229,7 @@ class _Table:
         return found
 
 
-def _column(field: Any, arrow: Any, mode: str) -> Column:
+def _to_column(field: Any, arrow: Any, mode: str) -> Column:
     kind, about = field["type"], field.get("metadata") or {}
     children: Sequence[Any] = []
     if isinstance(kind, dict):
@@ -233,7 +241,7 @@ def _column(field: Any, arrow: Any, mode: str) -> Column:
         arrow.type,
         [name if mode == "none" else about.get(f"{_MAPPING}.physicalName", name)],
         about.get(f"{_MAPPING}.id") if mode == "id" else None,
-        [_column(*pair, mode) for pair in zip(children, child_fields(arrow.type), strict=True)],
+        [_to_column(*pair, mode) for pair in zip(children, child_fields(arrow.type), strict=True)],
         ignores_case=True,
     )
 
@@ -256,7 +264,7 @@ def _row_counts(info: Any) -> tuple[int | None, int | None]:
     return None, None
 
 
-def _parsed(text: str | None, kind: Any) -> Any:
+def _parse_log_value(text: str | None, kind: Any) -> Any:
     """Parse a partition value or a statistic. A timestamp without a zone is in UTC."""
     value = pa.scalar(text, pa.string())
     if pa.types.is_timestamp(kind):
@@ -265,5 +273,5 @@ def _parsed(text: str | None, kind: Any) -> Any:
     return value.cast(kind)
 
 
-def _plain_url(url: str) -> str:
+def _normalize_url(url: str) -> str:
     return re.sub(r"^(file:)?/+", "/", unquote(url))

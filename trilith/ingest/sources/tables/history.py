@@ -8,7 +8,7 @@ from functools import cached_property
 from itertools import count
 from typing import TYPE_CHECKING
 
-from trilith.base.redaction import redacted
+from trilith.base.redaction import redact_text
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.tables.lake_table import Commit
 
@@ -28,17 +28,17 @@ class CommitHistory:
     def __init__(self, table: LakeTable, position: Callable[[str], int | None]) -> None:
         self._table = table
         self._position = position
-        self._restart()
+        self._reset()
 
     def __getitem__(self, index: int) -> Commit:
         return self._commits[index]
 
-    def indexes(self) -> Iterator[int]:
+    def commit_indexes(self) -> Iterator[int]:
         """Yield the index of every commit, newest first. Raises SourceError if the table's log cannot be
         read.
         """
         for index in count():
-            if index == len(self._commits) and not self._load():
+            if index == len(self._commits) and not self._load_next_commit():
                 return
             yield index
 
@@ -46,85 +46,87 @@ class CommitHistory:
         """Return whether `index` is the synthetic commit that summarizes all expired commits."""
         return self._is_complete and index == len(self._commits) - 1
 
-    def origin(self, name: str, after: int = -1) -> int | None:
+    def find_adding_commit(self, name: str, after: int = -1) -> int | None:
         """Find the commit that added a file, among those older than commit `after`."""
-        return self._find(lambda: self._added.get(name, {}), after)
+        return self._commit_after(lambda: self._added.get(name, {}), after)
 
-    def removal(self, name: str) -> tuple[int, TableFile] | None:
+    def find_removal(self, name: str) -> tuple[int, TableFile] | None:
         """Return the index of the newest commit that removed a file, and the file's metadata, or None."""
-        index = self._find(lambda: self._removed.get(name, {}), -1)
-        return None if index is None else (index, self.described(self._removed[name][index], index))
+        index = self._commit_after(lambda: self._removed.get(name, {}), -1)
+        return (
+            None if index is None else (index, self.with_stats(self._removed[name][index], index))
+        )
 
-    def described(self, file: TableFile, removed_at: int) -> TableFile:
+    def with_stats(self, file: TableFile, removed_at: int) -> TableFile:
         """Return a removed file with the statistics that were logged when it was added."""
         if file.records is not None or self.is_before_log(removed_at):
             return file
-        index = self.origin(file.partition, removed_at)
+        index = self.find_adding_commit(file.partition, removed_at)
         if index is None or self.is_before_log(index):
-            return self._oldest.get(file.partition, file)
+            return self._oldest_files_by_name.get(file.partition, file)
         return self._added[file.partition][index]
 
     @cached_property
-    def _oldest(self) -> Mapping[str, TableFile]:
+    def _oldest_files_by_name(self) -> Mapping[str, TableFile]:
         try:
             return {file.partition: file for file in self._table.oldest_files()}
         except Exception as error:
-            raise _unreadable(error) from error
+            raise _unreadable_log_error(error) from error
 
-    def _find(self, known: Callable[[], Mapping[int, TableFile]], after: int) -> int | None:
+    def _commit_after(self, known: Callable[[], Mapping[int, TableFile]], after: int) -> int | None:
         while True:
             index = next((version for version in known() if version > after), None)
-            if index is not None or not self._load():
+            if index is not None or not self._load_next_commit():
                 return index
 
-    def _restart(self) -> None:
+    def _reset(self) -> None:
         self._commits: list[Commit] = []
         self._added: dict[str, dict[int, TableFile]] = defaultdict(dict)
         self._removed: dict[str, dict[int, TableFile]] = defaultdict(dict)
         # The table's files before the oldest loaded commit.
-        self._earlier = {file.partition: file for file in self._table.files}
-        self._rest = self._table.commits()
+        self._earlier_files = {file.partition: file for file in self._table.files}
+        self._remaining_commits = self._table.commits()
         self._is_complete = False
 
-    def _load(self) -> bool:
+    def _load_next_commit(self) -> bool:
         if self._is_complete:
             return False
         try:
-            commit = next(self._rest, None)
+            commit = next(self._remaining_commits, None)
             if commit is None:
-                commit, self._is_complete = self._before_log(), True
+                commit, self._is_complete = self._commit_before_log(), True
         except Exception as error:  # the libraries raise errors of many kinds
-            self._restart()
-            raise _unreadable(error) from error
-        for part in _by_partition(commit):
+            self._reset()
+            raise _unreadable_log_error(error) from error
+        for part in _split_by_partition(commit):
             for file in part.added:
                 self._added[file.partition][len(self._commits)] = file
-                self._earlier.pop(file.partition, None)
+                self._earlier_files.pop(file.partition, None)
             for file in part.removed:
                 self._removed[file.partition][len(self._commits)] = file
-                self._earlier[file.partition] = file
+                self._earlier_files[file.partition] = file
             self._commits.append(part)
         return True
 
-    def _before_log(self) -> Commit:
-        mentioned = {*self._added, *self._earlier}
+    def _commit_before_log(self) -> Commit:
+        mentioned = {*self._added, *self._earlier_files}
         removed = [
             file
-            for file in (self._table.stored_files() if self._earlier else ())
+            for file in (self._table.stored_files() if self._earlier_files else ())
             if file.partition not in mentioned and self._position(file.partition) is not None
         ]
         # Files that were already read take their share of repeated rows first.
         added = sorted(
-            self._earlier.values(),
+            self._earlier_files.values(),
             key=lambda file: (self._position(file.partition) is None, file.partition),
         )
         return Commit(added, removed)
 
 
-def _by_partition(commit: Commit) -> Sequence[Commit]:
+def _split_by_partition(commit: Commit) -> Sequence[Commit]:
     """Split a commit that only rewrites existing rows into one commit per table partition, if possible."""
     if (
-        not commit.only_copies
+        not commit.is_copy_only
         or len({file.layout for file in (*commit.added, *commit.removed)}) != 1
     ):
         return [commit]
@@ -137,10 +139,10 @@ def _by_partition(commit: Commit) -> Sequence[Commit]:
     return [replace(commit, added=added, removed=removed) for added, removed in groups.values()]
 
 
-def _unreadable(error: Exception) -> SourceError:
+def _unreadable_log_error(error: Exception) -> SourceError:
     return SourceError(
         "the table's log",
         0,
-        f"cannot read the earlier commits that identify the new rows: {redacted(str(error))}. Check the "
+        f"cannot read the earlier commits that identify the new rows: {redact_text(str(error))}. Check the "
         "storage and run the job again",
     )

@@ -18,11 +18,17 @@ import pyarrow.parquet as pq
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.files import located
+from trilith.ingest.sources.files import resolve_filesystem
 from trilith.ingest.sources.table_logs import ICEBERG_LOG
 from trilith.ingest.sources.tables.columns import child_fields
-from trilith.ingest.sources.tables.iceberg_versions import metadata_text
-from trilith.ingest.sources.tables.lake_table import Column, Commit, Folder, LakeTable, TableFile
+from trilith.ingest.sources.tables.iceberg_versions import decode_metadata
+from trilith.ingest.sources.tables.lake_table import (
+    Column,
+    Commit,
+    LakeTable,
+    TableFile,
+    TableFolder,
+)
 from trilith.ingest.sources.tables.row_values import has_bounds
 
 if TYPE_CHECKING:
@@ -38,30 +44,30 @@ _STORAGE = re.compile(r"(s3|client|gcs|adls)\.")
 _RENEW_US = 300_000_000  # temporary AWS credentials last at least 15 minutes
 
 
-def open_metadata(filesystem: Any, path: str) -> LakeTable:
+def open_from_metadata(filesystem: Any, path: str) -> LakeTable:
     """Open the version of a table that a metadata file describes.
 
     Raises ImportError without the library, SourceSpecError for unsupported tables, and the library's errors.
     """
     from pyiceberg.table.metadata import TableMetadataUtil
 
-    metadata = TableMetadataUtil.parse_raw(metadata_text(filesystem.cat_file(path)))
+    metadata = TableMetadataUtil.parse_raw(decode_metadata(filesystem.cat_file(path)))
     root, _, parent = path.rpartition("/")[0].rpartition("/")
-    copy = Folder(filesystem, root) if parent == ICEBERG_LOG else None
-    return _Table(metadata, copy).current()
+    copy = TableFolder(filesystem, root) if parent == ICEBERG_LOG else None
+    return _IcebergTableAdapter(metadata, copy).current_snapshot()
 
 
 def open_in_catalog(identifier: str, properties: Mapping[str, str]) -> LakeTable:
-    """Open the current version of a table. Raises as open_metadata() does."""
-    table = _load(identifier, properties)
+    """Open the current version of a table. Raises as open_from_metadata() does."""
+    table = _load_from_catalog(identifier, properties)
     location, folder = table.metadata.location.rstrip("/"), None
     if re.match(r"(?!file|hdfs)\w+://", location) and any(map(_STORAGE.match, table.io.properties)):
-        filesystem = _CatalogFileSystem(table, partial(_load, identifier, properties))
-        folder = Folder(filesystem, filesystem._strip_protocol(location))  # noqa: SLF001
-    return _Table(table.metadata, folder).current()
+        filesystem = _CatalogFileSystem(table, partial(_load_from_catalog, identifier, properties))
+        folder = TableFolder(filesystem, filesystem._strip_protocol(location))  # noqa: SLF001
+    return _IcebergTableAdapter(table.metadata, folder).current_snapshot()
 
 
-def _load(identifier: str, properties: Mapping[str, str]) -> Any:
+def _load_from_catalog(identifier: str, properties: Mapping[str, str]) -> Any:
     from pyiceberg.catalog import load_catalog
     from pyiceberg.exceptions import NoSuchNamespaceError, NoSuchTableError
 
@@ -81,16 +87,16 @@ class _CatalogFileSystem:
 
     def __init__(self, table: Any, load: Callable[[], Any]) -> None:
         self._load, self._url = load, urlparse(table.metadata.location)
-        self._use(table)
+        self._configure_from_table(table)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # pickle looks for hooks before it restores the attributes
             raise AttributeError(name)
         if self._is_vended and SystemClock().now_us() >= self._renew_us:
-            self._use(self._load())
+            self._configure_from_table(self._load())
         return getattr(self._io.get_fs(self._url.scheme, self._url.hostname), name)
 
-    def _use(self, table: Any) -> None:
+    def _configure_from_table(self, table: Any) -> None:
         from pyiceberg.io.fsspec import FsspecFileIO
 
         given, fixed = table.io.properties, table.catalog.properties
@@ -98,31 +104,33 @@ class _CatalogFileSystem:
         self._io, self._renew_us = FsspecFileIO(given), SystemClock().now_us() + _RENEW_US
 
 
-class _Table:
+class _IcebergTableAdapter:
     """An adapter from pyiceberg's table metadata to LakeTable. It also serves as pyiceberg's FileIO.
 
     copy: The folder in which the metadata was found. Files are looked up there first, because the metadata of
         a copied or moved table still has the original paths.
     """
 
-    def __init__(self, metadata: Any, copy: Folder | None) -> None:
+    def __init__(self, metadata: Any, copy: TableFolder | None) -> None:
         from pyiceberg.io.pyarrow import schema_to_pyarrow
 
         self._metadata = metadata
         self._schema = metadata.schema()
-        self._arrow: Any = partial(schema_to_pyarrow, include_field_ids=False)
-        self._written_at = f"{metadata.location.rstrip('/')}/"
+        self._to_arrow: Any = partial(schema_to_pyarrow, include_field_ids=False)
+        self._original_location = f"{metadata.location.rstrip('/')}/"
         # Hadoop writes local paths as file:/path.
-        self._folder = copy or Folder(*located(re.sub("^file:/+", "/", self._written_at[:-1])))
-        self._is_here: dict[str, bool] = {}
+        self._folder = copy or TableFolder(
+            *resolve_filesystem(re.sub("^file:/+", "/", self._original_location[:-1]))
+        )
+        self._subfolder_exists: dict[str, bool] = {}
 
     def new_input(self, location: str) -> Any:
         from pyiceberg.io.fsspec import FsspecInputFile
 
-        _, path, filesystem = self._locate(location)
+        _, path, filesystem = self._resolve_path(location)
         return FsspecInputFile(path, filesystem)
 
-    def current(self) -> LakeTable:
+    def current_snapshot(self) -> LakeTable:
         from pyiceberg.table import DataScan
 
         io: Any = self
@@ -143,36 +151,36 @@ class _Table:
             raise SourceSpecError(
                 f"the table has files in the format {', '.join(other)}; rewrite them as Parquet"
             )
-        files = {task.file.file_path: self._file(task.file) for task in tasks}
+        files = {task.file.file_path: self._to_table_file(task.file) for task in tasks}
         names = {url: file.partition for url, file in files.items()}
         return LakeTable(
             sorted(files.values(), key=lambda file: file.path),
-            self._columns(),
-            deleted_records(self, deletes.values(), names),
-            self._commits,
+            self._table_columns(),
+            deleted_positions(self, deletes.values(), names),
+            self._iter_commits,
             self._folder.files,
         )
 
-    def _locate(self, url: str) -> tuple[str, str, Any]:
+    def _resolve_path(self, url: str) -> tuple[str, str, Any]:
         folder, written = self._folder, self._folder.locate(url)
-        name = url.removeprefix(self._written_at)
+        name = url.removeprefix(self._original_location)
         here, subfolder = f"{folder.root}/{name}", name.rpartition("/")[0].partition("/")[0]
         if name == url or written[1] == here:
             return written
-        if subfolder not in self._is_here:
-            self._is_here[subfolder] = folder.filesystem.exists(here)
-        return (name, here, folder.filesystem) if self._is_here[subfolder] else written
+        if subfolder not in self._subfolder_exists:
+            self._subfolder_exists[subfolder] = folder.filesystem.exists(here)
+        return (name, here, folder.filesystem) if self._subfolder_exists[subfolder] else written
 
-    def _file(self, file: Any) -> TableFile:
+    def _to_table_file(self, file: Any) -> TableFile:
         return TableFile(
-            *self._locate(file.file_path),
+            *self._resolve_path(file.file_path),
             file.record_count,
-            self._constants(file),
-            partial(self._bounds, file.lower_bounds, file.upper_bounds),
+            self._partition_constants(file),
+            partial(self._column_bounds, file.lower_bounds, file.upper_bounds),
             file.spec_id,
         )
 
-    def _constants(self, file: Any) -> Constants:
+    def _partition_constants(self, file: Any) -> Constants:
         """Return a data file's identity partition values, which the file itself may not contain as columns."""
         from pyiceberg.transforms import IdentityTransform
 
@@ -180,18 +188,18 @@ class _Table:
         for place, field in enumerate(self._metadata.specs()[file.spec_id].fields):
             name = self._schema.find_column_name(field.source_id)
             if name is not None and isinstance(field.transform, IdentityTransform):
-                kind = self._arrow(self._schema.find_type(field.source_id))
+                kind = self._to_arrow(self._schema.find_type(field.source_id))
                 found[name] = pa.scalar(file.partition[place], kind)
         return found
 
-    def _bounds(
+    def _column_bounds(
         self, lower: Mapping[int, bytes] | None, upper: Mapping[int, bytes] | None
     ) -> Bounds:
         from pyiceberg.conversions import from_bytes
 
         found = {}
         for field in self._schema.fields:
-            kind = self._arrow(field.field_type)
+            kind = self._to_arrow(field.field_type)
             stored = [(side or {}).get(field.field_id) for side in (lower, upper)]
             if has_bounds(kind):
                 # Bounds of a promoted column keep their earlier width.
@@ -203,7 +211,7 @@ class _Table:
                     )
         return found
 
-    def _columns(self) -> Sequence[Column]:
+    def _table_columns(self) -> Sequence[Column]:
         from pyiceberg.schema import index_by_id, index_name_by_id
 
         mapping = self._metadata.name_mapping()
@@ -214,7 +222,7 @@ class _Table:
                 stored[field.field_id] = field.names
                 fields += field.fields
             return [
-                self._column(field, defaultdict(tuple, stored)) for field in self._schema.fields
+                self._to_column(field, defaultdict(tuple, stored)) for field in self._schema.fields
             ]
         # Without a name mapping, a name identifies a column only if the two have always belonged together.
         pairs = {
@@ -227,10 +235,10 @@ class _Table:
             number: None if number in ids or current.get(number) in names else [field.name]
             for number, field in index_by_id(self._schema).items()
         }
-        return [self._column(field, unchanged) for field in self._schema.fields]
+        return [self._to_column(field, unchanged) for field in self._schema.fields]
 
-    def _column(self, field: Any, stored: Mapping[int, Sequence[str] | None]) -> Column:
-        kind, arrow = field.field_type, self._arrow(field.field_type)
+    def _to_column(self, field: Any, stored: Mapping[int, Sequence[str] | None]) -> Column:
+        kind, arrow = field.field_type, self._to_arrow(field.field_type)
         if pa.types.is_map(arrow):
             children = [kind.key_field, kind.value_field]
         elif pa.types.is_struct(arrow):
@@ -247,18 +255,18 @@ class _Table:
             type=arrow,
             stored_names=stored[field.field_id],
             field_id=field.field_id,
-            children=[self._column(child, stored) for child in children],
+            children=[self._to_column(child, stored) for child in children],
             default=field.initial_default,
         )
 
-    def _commits(self) -> Iterator[Commit]:
+    def _iter_commits(self) -> Iterator[Commit]:
         """Yield the table's commits, newest first, merging a delete and an append from the same transaction."""
         times = [entry.timestamp_ms for entry in self._metadata.metadata_log]
         append: Commit | None = None
         append_ms = 0
-        for snapshot in self._snapshots():
+        for snapshot in self._iter_snapshots():
             try:
-                commit = self._commit(snapshot)
+                commit = self._snapshot_to_commit(snapshot)
             except FileNotFoundError:  # it has expired
                 break
             if append is not None:
@@ -275,7 +283,7 @@ class _Table:
         if append is not None:
             yield append
 
-    def _commit(self, snapshot: Any) -> Commit:
+    def _snapshot_to_commit(self, snapshot: Any) -> Commit:
         entries = [
             entry
             for manifest in snapshot.manifests(self)
@@ -285,7 +293,11 @@ class _Table:
             if entry.snapshot_id == snapshot.snapshot_id
         ]
         added, removed = (
-            [self._file(entry.data_file) for entry in entries if entry.status.name == status]
+            [
+                self._to_table_file(entry.data_file)
+                for entry in entries
+                if entry.status.name == status
+            ]
             for status in ("ADDED", "DELETED")
         )
         commit = Commit(added, removed)
@@ -294,7 +306,7 @@ class _Table:
             return replace(commit, inserted=0, updated=0, is_compaction=operation == "replace")
         return commit
 
-    def _snapshots(self) -> Iterator[Any]:
+    def _iter_snapshots(self) -> Iterator[Any]:
         """Yield the current snapshot and its ancestors. Expired ones are looked up in earlier metadata files."""
         from pyiceberg.table.metadata import TableMetadataUtil
 
@@ -308,14 +320,16 @@ class _Table:
             ):
                 try:
                     with self.new_input(earlier.pop()).open() as raw:
-                        metadata = TableMetadataUtil.parse_raw(metadata_text(raw.read()))
+                        metadata = TableMetadataUtil.parse_raw(decode_metadata(raw.read()))
                 except (IndexError, FileNotFoundError):
                     return
                 known |= {snapshot.snapshot_id: snapshot for snapshot in metadata.snapshots}
             number = known[number].parent_snapshot_id
 
 
-def deleted_records(io: Any, deletes: Iterable[Any], names: Mapping[str, str]) -> Mapping[str, I64]:
+def deleted_positions(
+    io: Any, deletes: Iterable[Any], names: Mapping[str, str]
+) -> Mapping[str, I64]:
     """Return the positions of deleted rows by file name. `names` maps data file URLs to names."""
     from pyiceberg.table.deletion_vector import deletion_vectors_from_puffin_file
     from pyiceberg.table.puffin import PuffinFile

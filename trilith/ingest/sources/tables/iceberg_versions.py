@@ -9,9 +9,9 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.redaction import printable_url
+from trilith.base.redaction import redact_url
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.table_logs import ICEBERG_LOG, metadata_files
+from trilith.ingest.sources.table_logs import ICEBERG_LOG, list_metadata_files
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -26,7 +26,7 @@ _GZIP = b"\x1f\x8b"
 
 
 @dataclass(frozen=True, slots=True)
-class _Version:
+class _MetadataVersion:
     """An Iceberg metadata file. `earlier` maps the names of its predecessors to their times."""
 
     name: str
@@ -36,43 +36,43 @@ class _Version:
     snapshots: frozenset[int]
     earlier: Mapping[str, int]
 
-    def supersedes(self, other: _Version) -> bool:
+    def supersedes(self, other: _MetadataVersion) -> bool:
         """Return whether this metadata file replaces `other`, an older metadata file of the same table."""
         return (
             other.name in self.earlier
-            or _number(other.name) < _number(self.name)
+            or _version_number(other.name) < _version_number(self.name)
             or other.snapshot in (None, -1)
             or other.snapshot in self.snapshots
         )
 
 
-def metadata_text(content: bytes) -> str:
+def decode_metadata(content: bytes) -> str:
     """Decode a metadata file, which may be compressed."""
     return (gzip.decompress(content) if content.startswith(_GZIP) else content).decode()
 
 
-def current_metadata(filesystem: Any, folder: str) -> str:
+def current_metadata_path(filesystem: Any, folder: str) -> str:
     """Return the path of the current metadata file, with a warning if only the catalog could confirm it.
 
     Raises SourceSpecError if several files could be current.
     """
     log = f"{folder}/{ICEBERG_LOG}"
     filesystem.invalidate_cache()
-    names = [path.rpartition("/")[2] for path in metadata_files(filesystem, folder)]
-    names.sort(key=lambda name: (_number(name), name), reverse=True)
+    names = [path.rpartition("/")[2] for path in list_metadata_files(filesystem, folder)]
+    names.sort(key=lambda name: (_version_number(name), name), reverse=True)
     if all(map(_FILE_SYSTEM_VERSION.match, names)):
         # The hint is written after the commit, and can lag behind.
         return f"{log}/{names[0]}"
-    name = _hinted(filesystem, log, names)
-    if name is None or _number(name) < _number(names[0]):
+    name = _read_version_hint(filesystem, log, names)
+    if name is None or _version_number(name) < _version_number(names[0]):
         reason = (
             "version-hint.text names it, but newer files exist" if name else "it is the newest file"
         )
-        name = name or _newest(filesystem, log, names)
+        name = name or _newest_metadata_file(filesystem, log, names)
         logger.warning(
             "Reading the Iceberg table %s at metadata file %s: %s. Only the table's catalog knows which version is "
             "committed. %s",
-            printable_url(folder),
+            redact_url(folder),
             name,
             reason,
             NAME_THE_VERSION,
@@ -80,23 +80,27 @@ def current_metadata(filesystem: Any, folder: str) -> str:
     return f"{log}/{name}"
 
 
-def _hinted(filesystem: Any, log: str, names: list[str]) -> str | None:
+def _read_version_hint(filesystem: Any, log: str, names: list[str]) -> str | None:
     """Return the metadata file named in version-hint.text, or None if there is no such file."""
     path = f"{log}/version-hint.text"
     hint = filesystem.cat_file(path).decode().strip() if filesystem.isfile(path) else None
     return next((name for name in names if name in (hint, f"{hint}.metadata.json")), None)
 
 
-def _newest(filesystem: Any, log: str, names: list[str]) -> str:
+def _newest_metadata_file(filesystem: Any, log: str, names: list[str]) -> str:
     versions, superseded = [], set[str]()
     for name in names:
         if name not in superseded:
-            versions.append(_read(filesystem, log, name))
+            versions.append(_read_version(filesystem, log, name))
             superseded.update(versions[-1].earlier)
     heads = [version for version in versions if version.name not in superseded]
     newest = max(
         heads,
-        key=lambda version: (version.written_ms, _number(version.name), len(version.snapshots)),
+        key=lambda version: (
+            version.written_ms,
+            _version_number(version.name),
+            len(version.snapshots),
+        ),
     )
     own = [version for version in versions if version.table == newest.table]
     created_ms = min(
@@ -117,9 +121,9 @@ def _newest(filesystem: Any, log: str, names: list[str]) -> str:
     return newest.name
 
 
-def _read(filesystem: Any, log: str, name: str) -> _Version:
-    metadata = json.loads(metadata_text(filesystem.cat_file(f"{log}/{name}")))
-    return _Version(
+def _read_version(filesystem: Any, log: str, name: str) -> _MetadataVersion:
+    metadata = json.loads(decode_metadata(filesystem.cat_file(f"{log}/{name}")))
+    return _MetadataVersion(
         name=name,
         table=metadata.get("table-uuid"),
         written_ms=metadata["last-updated-ms"],
@@ -134,6 +138,6 @@ def _read(filesystem: Any, log: str, name: str) -> _Version:
     )
 
 
-def _number(name: str) -> int:
+def _version_number(name: str) -> int:
     found = _NUMBER.match(name)
     return int(found[1]) if found else -1

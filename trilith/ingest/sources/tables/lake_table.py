@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from trilith.ingest.sources.files import DataFile, located
-from trilith.ingest.sources.stored_columns import locate
+from trilith.ingest.sources.files import DataFile, resolve_filesystem
+from trilith.ingest.sources.stored_columns import find_column
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
@@ -70,12 +70,12 @@ class Commit:
     is_compaction: bool = False
 
     @property
-    def only_copies(self) -> bool:
+    def is_copy_only(self) -> bool:
         """Whether the commit only moves existing rows to new files, without inserting or changing any."""
         return self.inserted == 0 and self.updated == 0
 
     @property
-    def only_updates(self) -> bool:
+    def is_update_only(self) -> bool:
         """Whether the commit changes rows and inserts none."""
         return self.inserted == 0 and self.updated != 0
 
@@ -102,14 +102,14 @@ class LakeTable:
     def schema(self) -> pa.Schema:
         return pa.schema([(column.name, column.type) for column in self.columns])
 
-    def lacking(self, names: Sequence[str]) -> list[str]:
+    def missing_columns(self, names: Sequence[str]) -> list[str]:
         """Return the names in `names` that are neither columns of the table nor possible nested fields."""
         schema = self.schema
-        return [name for name in names if locate(schema, name) is None]
+        return [name for name in names if find_column(schema, name) is None]
 
 
 @dataclass(frozen=True, slots=True)
-class Folder:
+class TableFolder:
     """The folder of a table in its file system."""
 
     filesystem: Any
@@ -121,7 +121,7 @@ class Folder:
         own = self.filesystem.protocol
         filesystem = self.filesystem
         if (scheme if is_remote else "file") not in ([own] if isinstance(own, str) else own):
-            filesystem, _ = located(url if is_remote else "/")
+            filesystem, _ = resolve_filesystem(url if is_remote else "/")
         path: str = filesystem._strip_protocol(url)  # noqa: SLF001
         return path.removeprefix(f"{self.root}/"), path, filesystem
 

@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow.parquet as pq
 
-from trilith.base.redaction import is_secret, printable_url, redacted, secrets_of
+from trilith.base.redaction import is_secret_name, redact_text, redact_url, url_secrets
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.files import located
+from trilith.ingest.sources.files import resolve_filesystem
 from trilith.ingest.sources.table_logs import (
     DELTA,
     HUDI,
     ICEBERG,
     ICEBERG_DATA,
     ICEBERG_SUFFIXES,
-    table_at,
+    table_format,
 )
 from trilith.ingest.sources.tables.columns import FIELD_ID
 from trilith.ingest.sources.tables.delta import open_delta
-from trilith.ingest.sources.tables.iceberg import open_in_catalog, open_metadata
-from trilith.ingest.sources.tables.iceberg_versions import NAME_THE_VERSION, current_metadata
-from trilith.ingest.sources.tables.lake_table import Folder
+from trilith.ingest.sources.tables.iceberg import open_from_metadata, open_in_catalog
+from trilith.ingest.sources.tables.iceberg_versions import NAME_THE_VERSION, current_metadata_path
+from trilith.ingest.sources.tables.lake_table import TableFolder
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -39,31 +39,31 @@ def open_table(url: str) -> LakeTable | None:
 
     Raises SourceSpecError for a table that cannot be read.
     """
-    filesystem, root = located(url)
+    filesystem, root = resolve_filesystem(url)
     root = root.rstrip("/")
     is_metadata = root.endswith(ICEBERG_SUFFIXES)
     try:
-        kind = ICEBERG if is_metadata else table_at(filesystem, root)
+        kind = ICEBERG if is_metadata else table_format(filesystem, root)
         lacks_metadata = kind is None and _holds_only_iceberg_data(filesystem, root)
     except Exception:  # noqa: BLE001  # reported when the folder is listed
         return None
     if lacks_metadata:
         raise SourceSpecError(
-            f"{printable_url(url)} holds the data files of an Iceberg table, but not the metadata that lists the current "
+            f"{redact_url(url)} holds the data files of an Iceberg table, but not the metadata that lists the current "
             f"ones. {NAME_THE_VERSION}. To read all files anyway, set source.path to its folder {ICEBERG_DATA}"
         )
     if kind is None:
         return None
-    shown = f"{printable_url(url)} is {kind}"
+    shown = f"{redact_url(url)} is {kind}"
     if kind == HUDI:
         raise SourceSpecError(
             f"{shown}, which is not supported; export the training data to plain Parquet files"
         )
-    with _explained(shown, "delta" if kind == DELTA else "iceberg", secrets_of(url)):
+    with _translate_errors(shown, "delta" if kind == DELTA else "iceberg", url_secrets(url)):
         if kind == DELTA:
-            return open_delta(url, Folder(filesystem, root))
-        return open_metadata(
-            filesystem, root if is_metadata else current_metadata(filesystem, root)
+            return open_delta(url, TableFolder(filesystem, root))
+        return open_from_metadata(
+            filesystem, root if is_metadata else current_metadata_path(filesystem, root)
         )
 
 
@@ -77,13 +77,15 @@ def open_catalog_table(identifier: str, catalog: str | Mapping[str, str | bool |
     secrets = [
         secret
         for name, value in properties.items()
-        for secret in ([value] if value and is_secret(name) else secrets_of(value))
+        for secret in ([value] if value and is_secret_name(name) else url_secrets(value))
     ]
-    with _explained(f"{printable_url(identifier)} is {ICEBERG} in a catalog", "iceberg", secrets):
+    with _translate_errors(
+        f"{redact_url(identifier)} is {ICEBERG} in a catalog", "iceberg", secrets
+    ):
         return open_in_catalog(identifier, properties)
 
 
-def table_around(url: str, columns: Sequence[str]) -> LakeTable | None:
+def enclosing_table(url: str, columns: Sequence[str]) -> LakeTable | None:
     """Open the Iceberg table that contains the folder `data` at `url`, as in a SageMaker offline store.
 
     Returns None if there is no such table. Also returns None, with a warning, if pyiceberg is missing or the
@@ -92,9 +94,9 @@ def table_around(url: str, columns: Sequence[str]) -> LakeTable | None:
     folder, _, name = url.rstrip("/").rpartition("/")
     if name != ICEBERG_DATA or not folder:
         return None
-    filesystem, root = located(folder)
+    filesystem, root = resolve_filesystem(folder)
     try:
-        if table_at(filesystem, root.rstrip("/")) != ICEBERG:
+        if table_format(filesystem, root.rstrip("/")) != ICEBERG:
             return None
     except Exception:  # noqa: BLE001  # permission to read a folder need not include its parent
         return None
@@ -105,20 +107,20 @@ def table_around(url: str, columns: Sequence[str]) -> LakeTable | None:
             raise
         reason = str(error)
     else:
-        lacking = [] if table is None else table.lacking(columns)
+        lacking = [] if table is None else table.missing_columns(columns)
         if not lacking:
             return table
         reason = f"the table has no column {lacking[0]}"
     logger.warning(
         "%s is read as plain files, including files that its table has deleted or rewritten: %s",
-        printable_url(url),
+        redact_url(url),
         reason,
     )
     return None
 
 
 @contextmanager
-def _explained(shown: str, extra: str, secrets: Sequence[str]) -> Iterator[None]:
+def _translate_errors(shown: str, extra: str, secrets: Sequence[str]) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
@@ -127,7 +129,7 @@ def _explained(shown: str, extra: str, secrets: Sequence[str]) -> Iterator[None]
         ) from error
     except Exception as error:
         # The libraries raise errors of many kinds.
-        reason = redacted(str(error) or type(error).__name__, *secrets).rstrip(".")
+        reason = redact_text(str(error) or type(error).__name__, *secrets).rstrip(".")
         if not isinstance(error, SourceSpecError):
             reason += ". Check the source's settings and the table's files"
         raise SourceSpecError(f"{shown}, and it cannot be read: {reason}") from error

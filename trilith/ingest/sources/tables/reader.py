@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import arrow_array, where
+from trilith.ingest.arrow import arrow_array, filter_rows
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.columnar import ColumnarReader, ParquetTable
 from trilith.ingest.sources.files import READ_ERRORS, DataFile
-from trilith.ingest.sources.stored_columns import locate, project
+from trilith.ingest.sources.stored_columns import find_column, project
 from trilith.ingest.sources.tables.columns import MappedTable
 from trilith.ingest.sources.tables.row_values import row_hashes
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream
-from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.rows import InputRows
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class MaskedFile(DataFile):
 
 
 class LakeTableReader:
-    """A reader of Delta or Iceberg data files that flags rows to skip, for without_skipped() to remove later.
+    """A reader of Delta or Iceberg data files that flags rows to skip, for drop_skipped_rows() to remove later.
 
     Removing them here would change the offsets that a sorting reader assigns to the other rows.
     """
@@ -56,9 +56,11 @@ class LakeTableReader:
         self._select = list(select)
         # A job that reads is_deleted also trains on deleted rows.
         is_marked = _OF_SAGEMAKER.issubset(self._names) and _IS_DELETED not in select
-        self._marks = [_IS_DELETED] if is_marked else []
+        self._flag_columns = [_IS_DELETED] if is_marked else []
         self._reader = ColumnarReader(
-            partial(MappedTable, table.columns, opener), [*select, *self._marks], DEFAULT_CHUNK_ROWS
+            partial(MappedTable, table.columns, opener),
+            [*select, *self._flag_columns],
+            DEFAULT_CHUNK_ROWS,
         )
 
     def columns(self, file: DataFile) -> Sequence[str]:
@@ -77,8 +79,8 @@ class LakeTableReader:
                 first, end = np.searchsorted(masked.skipped, [chunk.span.begin, chunk.span.end])
                 skipped = masked.skipped[first:end]
                 marks = [np.isin(chunk.offsets, skipped)] if len(masked.skipped) else []
-                if self._marks:
-                    marks.append(numbers_of(columns.pop()).values == 1)
+                if self._flag_columns:
+                    marks.append(parse_numbers(columns.pop()).values == 1)
                 if marks:
                     columns.append(arrow_array(np.any(marks, axis=0)))
                     names.append(_SKIPPED)
@@ -93,7 +95,7 @@ class LakeTableReader:
             close_stream(chunks)
 
 
-def without_skipped(chunk: EventChunk) -> EventChunk:
+def drop_skipped_rows(chunk: EventChunk) -> EventChunk:
     """Drop the rows that LakeTableReader has marked, and count them as skipped."""
     names = chunk.columns.schema.names
     if _SKIPPED not in names:
@@ -103,12 +105,12 @@ def without_skipped(chunk: EventChunk) -> EventChunk:
     return replace(
         chunk,
         offsets=chunk.offsets[kept],
-        columns=where(columns, kept),
+        columns=filter_rows(columns, kept),
         skipped=chunk.skipped + int(np.count_nonzero(~kept)),
     )
 
 
-class LakeRows:
+class LakeRowReader:
     """A reader of Delta or Iceberg data files, used to compare their rows. Read errors raise SourceError.
 
     select: The columns that the job reads.
@@ -119,7 +121,7 @@ class LakeRows:
         self._fields: Any = table.schema
         self._select = select
 
-    def count(self, file: TableFile) -> int:
+    def count_records(self, file: TableFile) -> int:
         """Return the number of rows, including deleted ones."""
         if file.records is not None:
             return file.records
@@ -130,7 +132,7 @@ class LakeRows:
         batches = self.read(file, self._select if only_selected else None)
         return np.concatenate([np.empty(0, np.uint64), *map(row_hashes, batches)])
 
-    def until(self, file: TableFile, event_time: EventTimeSpec, until_us: int) -> Bool:
+    def mask_until(self, file: TableFile, event_time: EventTimeSpec, until_us: int) -> Bool:
         """Return a mask of the file's rows whose event time is valid and not after `until_us`."""
         found = [np.empty(0, np.bool_)]
         for batch in self.read(file, [event_time.column]):
@@ -142,7 +144,7 @@ class LakeRows:
     def read(self, file: TableFile, names: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
         """Yield batches of the named columns, or of all columns if `names` is None."""
         names = self._fields.names if names is None else names
-        paths = [locate(self._fields, name) for name in names]
+        paths = [find_column(self._fields, name) for name in names]
         try:
             with file.open() as raw:
                 stored = MappedTable(self._columns, ParquetTable, file, cast("IOBase", raw))

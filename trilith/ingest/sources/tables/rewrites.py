@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.sources.tables.history import CommitHistory
-from trilith.ingest.sources.tables.row_values import among, common_bounds, within
+from trilith.ingest.sources.tables.row_values import combined_bounds, in_bounds, multiset_match_mask
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import U64, Bool
     from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
-    from trilith.ingest.sources.tables.reader import LakeRows
+    from trilith.ingest.sources.tables.reader import LakeRowReader
 
     # One flag for each row of a file, or one for all of them.
     Mask = Bool | bool
@@ -33,7 +33,7 @@ class _Ancestry:
     new: list[TableFile] = field(default_factory=list)
 
 
-class Rewrites:
+class RewriteTracker:
     """A tracker of which rows were already trained on when a table's files are rewritten. Not thread-safe.
 
     A partly read file that was replaced counts as trained on, because the rest of it is read first.
@@ -43,10 +43,10 @@ class Rewrites:
     """
 
     def __init__(
-        self, table: LakeTable, rows: LakeRows, position: Callable[[str], int | None]
+        self, table: LakeTable, rows: LakeRowReader, position: Callable[[str], int | None]
     ) -> None:
         self.history = CommitHistory(table, position)
-        self._live = {file.partition: file for file in table.files}
+        self._live_files = {file.partition: file for file in table.files}
         self._deleted = table.deleted
         self._rows = rows
         self._position = position
@@ -55,21 +55,23 @@ class Rewrites:
         self._uniform: dict[int, bool | None] = {}
         self._masks: dict[int, Mapping[str, Bool]] = {}
 
-    def inherited(self, name: str, after: int = -1) -> Mask:
+    def already_trained_mask(self, name: str, after: int = -1) -> Mask:
         """Return a mask of a file's rows that were already trained on in the files that it replaced."""
-        index = self.history.origin(name, after)
+        index = self.history.find_adding_commit(name, after)
         if index is None:
             return False
-        self._classify(index)
+        self._classify_commit(index)
         if (uniform := self._uniform[index]) is not None:
             return uniform
         if index not in self._masks:
-            ancestry = self._ancestry(index)
+            ancestry = self._trace_ancestry(index)
             if self._is_in_storage(ancestry):
                 for ancestor in ancestry.commits:
-                    self._masks[ancestor] = self._masks.get(ancestor) or self._by_content(ancestor)
+                    self._masks[ancestor] = self._masks.get(ancestor) or self._mask_by_content(
+                        ancestor
+                    )
             else:
-                self._masks[index] = self._by_statistics(index, ancestry)
+                self._masks[index] = self._mask_by_statistics(index, ancestry)
         return self._masks[index].get(name, False)
 
     def deleted_since(self, file: TableFile, removed_at: int) -> Bool:
@@ -79,45 +81,47 @@ class Rewrites:
             commit = self.history[index]
             if removed := names.intersection(file.partition for file in commit.removed):
                 names = (names - removed) | {file.partition for file in commit.added}
-                is_updated |= commit.only_updates
-        kept = _joined(
-            np.delete(self._rows.hashes(self._live[name], is_updated), self._deleted.get(name, []))
-            for name in names & self._live.keys()
+                is_updated |= commit.is_update_only
+        kept = _concat_hashes(
+            np.delete(
+                self._rows.hashes(self._live_files[name], is_updated), self._deleted.get(name, [])
+            )
+            for name in names & self._live_files.keys()
         )
         return ~np.isin(self._rows.hashes(file, is_updated), kept)
 
-    def unfinished(self) -> Iterator[tuple[TableFile, int]]:
+    def unfinished_files(self) -> Iterator[tuple[TableFile, int]]:
         """Yield each replaced file that was only partly trained on, with its removal commit's index."""
-        for index in self.history.indexes():
+        for index in self.history.commit_indexes():
             for removed in self.history[index].removed:
                 position = self._position(removed.partition)
-                if position is None or removed.partition in self._live:
+                if position is None or removed.partition in self._live_files:
                     continue
-                file = self.history.described(removed, index)
+                file = self.history.with_stats(removed, index)
                 if file.records is None and not self.exists(file):
                     continue
-                if position < self._rows.count(file):
+                if position < self._rows.count_records(file):
                     yield file, index
 
-    def untraceable(self, name: str, *, has_lost_files: bool) -> set[str] | None:
+    def untraceable_files(self, name: str, *, has_lost_files: bool) -> set[str] | None:
         """Return the trained files that were rewritten into file `name`, if their rows cannot be traced.
 
         Returns None if the file's already trained rows can be identified exactly.
         has_lost_files: Whether some files that were trained on are neither in the table's log nor in storage.
         """
-        index = self.history.origin(name)
+        index = self.history.find_adding_commit(name)
         if index is None:
             return None
-        self._classify(index)
+        self._classify_commit(index)
         if self._uniform[index]:
             return None
-        commits, read = self._upstream(index, lambda _: True), set()
+        commits, read = self._upstream_commits(index, lambda _: True), set()
         for ancestor in commits:
             names = (file.partition for file in self.history[ancestor].removed)
             read |= {name for name in names if self._position(name) is not None}
         if has_lost_files and self.history.is_before_log(commits[0]):
             return read
-        is_exact = self._is_in_storage(self._ancestry(index)) and all(
+        is_exact = self._is_in_storage(self._trace_ancestry(index)) and all(
             self._is_trained(file, ancestor)
             for ancestor in commits
             for file in self.history[ancestor].removed
@@ -128,7 +132,7 @@ class Rewrites:
     def exists(self, file: TableFile) -> bool:
         """Return whether a file is still in storage."""
         if file.partition not in self._exists:
-            is_live = file.partition in self._live
+            is_live = file.partition in self._live_files
             self._exists[file.partition] = is_live or file.filesystem.isfile(file.path)
         return self._exists[file.partition]
 
@@ -137,7 +141,7 @@ class Rewrites:
         position = self._position(file.partition)
         if position is None:
             return False
-        records = self.history.described(file, removed_at).records
+        records = self.history.with_stats(file, removed_at).records
         if (records is not None and position >= records) or self.exists(file):
             return True
         commit = self.history[removed_at]
@@ -146,52 +150,54 @@ class Rewrites:
         read = sum(self._position(file.partition) or 0 for file in commit.removed)
         return read == sum(file.records or -read for file in commit.added)
 
-    def _source(self, file: TableFile, removed_at: int) -> bool | int:
+    def _file_origin(self, file: TableFile, removed_at: int) -> bool | int:
         """Return True if a removed file was trained on, else the index of the commit that added it.
 
         Returns False for an untrained file if that commit is unknown.
         """
         if self._is_trained(file, removed_at):
             return True
-        index = self.history.origin(file.partition, removed_at)
+        index = self.history.find_adding_commit(file.partition, removed_at)
         return False if index is None else index
 
-    def _upstream(self, index: int, follow: Callable[[int], bool]) -> list[int]:
+    def _upstream_commits(self, index: int, follow: Callable[[int], bool]) -> list[int]:
         """List a commit and the earlier commits that wrote the files that it rewrote, oldest first."""
         found, stack = {index}, [index]
         while stack:
             current = stack.pop()
             for file in self.history[current].removed:
-                source = self._source(file, current)
+                source = self._file_origin(file, current)
                 if not isinstance(source, bool) and source not in found and follow(source):
                     found.add(source)
                     stack.append(source)
         return sorted(found, reverse=True)
 
-    def _state(self, file: TableFile, removed_at: int) -> bool | None:
-        source = self._source(file, removed_at)
+    def _trained_state(self, file: TableFile, removed_at: int) -> bool | None:
+        source = self._file_origin(file, removed_at)
         return source if isinstance(source, bool) else self._uniform[source]
 
-    def _classify(self, index: int) -> None:
+    def _classify_commit(self, index: int) -> None:
         """Use the table's log to find commits whose added rows are either all trained on or all new."""
         if index in self._uniform:
             return
-        for ancestor in self._upstream(index, lambda other: other not in self._uniform):
+        for ancestor in self._upstream_commits(index, lambda other: other not in self._uniform):
             commit = self.history[ancestor]
-            states = {self._state(file, ancestor) for file in commit.removed}
+            states = {self._trained_state(file, ancestor) for file in commit.removed}
             if states <= {False}:
                 self._uniform[ancestor] = False
             else:
-                self._uniform[ancestor] = True if states == {True} and commit.only_copies else None
+                self._uniform[ancestor] = True if states == {True} and commit.is_copy_only else None
 
-    def _ancestry(self, index: int) -> _Ancestry:
-        found = _Ancestry(self._upstream(index, lambda ancestor: self._uniform[ancestor] is None))
+    def _trace_ancestry(self, index: int) -> _Ancestry:
+        found = _Ancestry(
+            self._upstream_commits(index, lambda ancestor: self._uniform[ancestor] is None)
+        )
         for ancestor in found.commits:
             for file in self.history[ancestor].removed:
-                state = self._state(file, ancestor)
+                state = self._trained_state(file, ancestor)
                 if state is not None:
                     (found.old if state else found.new).append(
-                        self.history.described(file, ancestor)
+                        self.history.with_stats(file, ancestor)
                     )
         return found
 
@@ -201,38 +207,42 @@ class Rewrites:
             self.exists(file) for commit in commits for file in (*commit.removed, *commit.added)
         )
 
-    def _by_content(self, index: int) -> Mapping[str, Bool]:
+    def _mask_by_content(self, index: int) -> Mapping[str, Bool]:
         """Compare row hashes to mask the already trained rows in each file that a commit added."""
         commit = self.history[index]
         old, new = [], []
         for file in commit.removed:
-            hashes = self._rows.hashes(self.history.described(file, index), commit.only_updates)
-            state = self._state(file, index)
-            mask = self.inherited(file.partition, index) if state is None else state
+            hashes = self._rows.hashes(self.history.with_stats(file, index), commit.is_update_only)
+            state = self._trained_state(file, index)
+            mask = self.already_trained_mask(file.partition, index) if state is None else state
             trained = np.broadcast_to(mask, len(hashes))
             old.append(hashes[trained])
             new.append(hashes[~trained])
-        per_file = [self._rows.hashes(file, commit.only_updates) for file in commit.added]
-        added = _joined(per_file)
-        inherited = ~among(added, _joined(new))
-        inherited[inherited] = among(added[inherited], _joined(old))
+        per_file = [self._rows.hashes(file, commit.is_update_only) for file in commit.added]
+        added = _concat_hashes(per_file)
+        inherited = ~multiset_match_mask(added, _concat_hashes(new))
+        inherited[inherited] = multiset_match_mask(added[inherited], _concat_hashes(old))
         masks = np.split(inherited, np.cumsum([len(hashes) for hashes in per_file])[:-1])
         return {file.partition: mask for file, mask in zip(commit.added, masks, strict=True)}
 
-    def _by_statistics(self, index: int, ancestry: _Ancestry) -> Mapping[str, Bool]:
+    def _mask_by_statistics(self, index: int, ancestry: _Ancestry) -> Mapping[str, Bool]:
         """Use row counts and min/max values to mask the already trained rows in each added file."""
         commits = [self.history[ancestor] for ancestor in ancestry.commits]
-        inserted = _total([commit.inserted for commit in commits])
-        new_rows = _total([inserted, *(file.records for file in ancestry.new)])
+        inserted = _sum_if_known([commit.inserted for commit in commits])
+        new_rows = _sum_if_known([inserted, *(file.records for file in ancestry.new)])
         # An update can move a row out of the old bounds, where it looks like a new one.
-        most_outside = _total([new_rows, *(commit.updated for commit in commits)])
-        only_copies = all(commit.only_copies for commit in commits)
-        old, new = common_bounds(ancestry.old), common_bounds(ancestry.new) if only_copies else {}
+        most_outside = _sum_if_known([new_rows, *(commit.updated for commit in commits)])
+        only_copies = all(commit.is_copy_only for commit in commits)
+        old, new = (
+            combined_bounds(ancestry.old),
+            combined_bounds(ancestry.new) if only_copies else {},
+        )
         may_be_old, may_be_new = {}, {}
         for file in filter(self.exists, self.history[index].added):
             names = sorted({*old, *new}) or None
             pairs = [
-                (within(rows, old), within(rows, new)) for rows in self._rows.read(file, names)
+                (in_bounds(rows, old), in_bounds(rows, new))
+                for rows in self._rows.read(file, names)
             ]
             if pairs:
                 may_be_old[file.partition] = np.concatenate([mask for mask, _ in pairs])
@@ -242,9 +252,9 @@ class Rewrites:
         return {name: mask & ~may_be_new[name] for name, mask in may_be_old.items()}
 
 
-def _total(counts: Sequence[int | None]) -> int | None:
+def _sum_if_known(counts: Sequence[int | None]) -> int | None:
     return None if None in counts else sum(filter(None, counts))
 
 
-def _joined(hashes: Iterable[U64]) -> U64:
+def _concat_hashes(hashes: Iterable[U64]) -> U64:
     return np.concatenate([np.empty(0, np.uint64), *hashes])

@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 from xxhash import xxh3_64_intdigest
 
-from trilith.ingest.stream.hashing import mixed
+from trilith.ingest.stream.hashing import salted_hash
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,10 +25,10 @@ _LAST_CHARACTER = "\U0010ffff"
 
 def row_hashes(rows: pa.RecordBatch) -> U64:
     """Hash each row, independently of the physical types that a writer chose. Null columns do not count."""
-    return _hashes(rows.to_struct_array())
+    return _hash_array(rows.to_struct_array())
 
 
-def among(hashes: U64, pool: U64) -> Bool:
+def multiset_match_mask(hashes: U64, pool: U64) -> Bool:
     """Return a mask of the hashes found in `pool`. A value that is in `pool` n times matches at most n times."""
     order = np.argsort(hashes, kind="stable")
     ordered, pool = hashes[order], np.sort(pool)
@@ -46,7 +46,7 @@ def has_bounds(kind: pa.DataType) -> bool:
     return any(check(kind) for check in checks)
 
 
-def common_bounds(files: Sequence[TableFile]) -> Bounds:
+def combined_bounds(files: Sequence[TableFile]) -> Bounds:
     """Return each column's minimum and maximum over all files, if every file has statistics for the column."""
     per_file = [file.bounds() for file in files]
     return {
@@ -59,11 +59,11 @@ def common_bounds(files: Sequence[TableFile]) -> Bounds:
     }
 
 
-def within(rows: pa.RecordBatch, bounds: Bounds) -> Bool:
+def in_bounds(rows: pa.RecordBatch, bounds: Bounds) -> Bool:
     """Return a mask of the rows whose values lie within the given minimum and maximum of each column."""
     inside = np.ones(rows.num_rows, np.bool_)
     for name, (low, high) in bounds.items():
-        values = _plain(rows[name])
+        values = _to_canonical_type(rows[name])
         limits = (low, high + _LAST_CHARACTER if isinstance(high, str) else high)
         with suppress(pa.ArrowException, OverflowError, TypeError):  # the file has another type
             lowest, highest = (pa.scalar(limit, values.type) for limit in limits)
@@ -72,12 +72,12 @@ def within(rows: pa.RecordBatch, bounds: Bounds) -> Bool:
     return inside
 
 
-def _plain(array: Any) -> Any:
+def _to_canonical_type(array: Any) -> Any:
     kind = array.type
     if isinstance(kind, pa.BaseExtensionType):
-        return _plain(array.storage)
+        return _to_canonical_type(array.storage)
     if pt.is_dictionary(kind):
-        return _plain(array.dictionary_decode())
+        return _to_canonical_type(array.dictionary_decode())
     if pt.is_timestamp(kind):
         return array.cast(pa.timestamp("us", kind.tz), safe=False)
     if pt.is_integer(kind) or pt.is_boolean(kind):
@@ -94,22 +94,22 @@ def _plain(array: Any) -> Any:
     return array
 
 
-def _hashes(array: Any) -> U64:
+def _hash_array(array: Any) -> U64:
     hashes = np.zeros(len(array), np.uint64)
     if array.null_count == len(array):
         return hashes
     valid = array.is_valid().to_numpy(zero_copy_only=False)
-    array = _plain(array)
+    array = _to_canonical_type(array)
     kind = array.type
     if pt.is_struct(kind):
         for i, name in enumerate(kind.names):
-            own, salt = _hashes(array.field(i)), xxh3_64_intdigest(name.encode()) >> 1
-            hashes += mixed(own, salt) * (own != 0)
+            own, salt = _hash_array(array.field(i)), xxh3_64_intdigest(name.encode()) >> 1
+            hashes += salted_hash(own, salt) * (own != 0)
     elif pt.is_nested(kind):
         lengths = pc.list_value_length(array).fill_null(0).to_numpy().astype(np.int64)
         ends = np.cumsum(lengths)
         places = np.arange(ends[-1]) - np.repeat(ends - lengths, lengths)
-        sums = np.cumsum(mixed(_hashes(array.flatten()), places.astype(np.uint64)))
+        sums = np.cumsum(salted_hash(_hash_array(array.flatten()), places.astype(np.uint64)))
         sums = np.concatenate([np.zeros(1, np.uint64), sums])
         hashes = sums[ends] - sums[ends - lengths]
     elif pt.is_floating(kind):
@@ -123,4 +123,4 @@ def _hashes(array: Any) -> U64:
         encoded = array.cast(pa.large_binary()).dictionary_encode()
         distinct = np.fromiter(map(xxh3_64_intdigest, encoded.dictionary.to_pylist()), np.uint64)
         hashes = distinct[encoded.indices.fill_null(0).to_numpy()]
-    return np.where(valid, mixed(hashes, 0), np.uint64(0))
+    return np.where(valid, salted_hash(hashes, 0), np.uint64(0))

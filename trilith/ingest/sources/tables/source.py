@@ -10,16 +10,16 @@ import numpy as np
 
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.sources.columnar import ParquetTable
-from trilith.ingest.sources.fingerprint import parse_name
+from trilith.ingest.sources.fingerprint import parse_partition_name
 from trilith.ingest.sources.parts import FilePart
 from trilith.ingest.sources.table_logs import ICEBERG_DATA
 from trilith.ingest.sources.tables.reader import (
-    LakeRows,
+    LakeRowReader,
     LakeTableReader,
     MaskedFile,
-    without_skipped,
+    drop_skipped_rows,
 )
-from trilith.ingest.sources.tables.rewrites import Rewrites
+from trilith.ingest.sources.tables.rewrites import RewriteTracker
 from trilith.ingest.stream.events import close_stream, count_records, lost_chunks
 
 if TYPE_CHECKING:
@@ -65,30 +65,30 @@ class TableSource:
         self._names: dict[str, str] = {}
         self._unfinished: list[str] = []
         self._notes: list[str] = []
-        self._use(table, {})
+        self._set_table(table, {})
 
     def partitions(self) -> Sequence[str]:
         """List the table's files, preceded by any replaced files that an earlier run did not finish reading."""
-        return [*self._unfinished, *(self._names.get(name, name) for name in self._live)]
+        return [*self._unfinished, *(self._names.get(name, name) for name in self._live_files)]
 
-    def recognise(self, known: Collection[str]) -> list[str]:
-        self._names = {**self._names, **{self._own(name): name for name in known}}
+    def match_partitions(self, known: Collection[str]) -> list[str]:
+        self._names = {**self._names, **{self._live_file_name(name): name for name in known}}
         notes, self._notes = self._notes, []
         return notes
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         with self._lock:
-            gone = {name for name in learned if self._own(name) not in self._live}
-            if event_ts_us is None and gone == self._gone:
+            gone = {name for name in learned if self._live_file_name(name) not in self._live_files}
+            if event_ts_us is None and gone == self._removed_partitions:
                 return
-            self._use(self._table, learned)
+            self._set_table(self._table, learned)
             if event_ts_us is not None:
-                self._names = {self._own(name): name for name in learned}
+                self._names = {self._live_file_name(name): name for name in learned}
                 self._unfinished = self._find_unfinished() if gone else []
                 if gone:
                     self._check_untraceable(event_ts_us)
 
-    def records(self, partition: str) -> int:
+    def count_records(self, partition: str) -> int:
         return count_records(lambda at: self.read(partition, at))
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
@@ -100,67 +100,75 @@ class TableSource:
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         with self._lock:
-            file, removed_at = self._file(partition, begin)
+            file, removed_at = self._resolve_file(partition, begin)
             is_read = file.records is not None and begin >= file.records
             if begin == file.records:
                 return
-            mask = False if is_read else self._mask(partition, file, removed_at)
+            mask = False if is_read else self._skip_mask(partition, file, removed_at)
             skipped: I64 = self._table.deleted.get(file.partition, np.empty(0, np.int64))
         if mask is True:
-            yield from lost_chunks(partition, begin, self._rows.count(file), self._select)
+            yield from lost_chunks(partition, begin, self._rows.count_records(file), self._select)
             return
         if mask is not False:
             skipped = np.union1d(skipped, np.flatnonzero(mask))
         masked = MaskedFile(file.partition, file.path, file.filesystem, file, skipped)
         chunks = self.reader.read(masked, begin)
         try:
-            for chunk in map(without_skipped, chunks):
+            for chunk in map(drop_skipped_rows, chunks):
                 yield chunk if chunk.span.partition == partition else chunk.renamed(partition)
         finally:
             close_stream(chunks)
 
-    def _use(self, table: LakeTable, learned: Mapping[str, int]) -> None:
-        self._table, self._learned = table, dict(learned)
-        self._live = {file.partition: file for file in table.files}
-        self._gone = {name for name in learned if self._own(name) not in self._live}
+    def _set_table(self, table: LakeTable, learned: Mapping[str, int]) -> None:
+        self._table, self._trained_offsets = table, dict(learned)
+        self._live_files = {file.partition: file for file in table.files}
+        self._removed_partitions = {
+            name for name in learned if self._live_file_name(name) not in self._live_files
+        }
         # The name in `learned` of each file.
-        self._read_as = {file_name: name for name in self._gone for file_name in _file_names(name)}
-        self._read_as |= {self._own(name): name for name in learned}
+        self._trained_names = {
+            file_name: name for name in self._removed_partitions for file_name in _file_names(name)
+        }
+        self._trained_names |= {self._live_file_name(name): name for name in learned}
         self.reader: Reader = self._ordered(LakeTableReader(table, self._select, self._opener))
-        self._rows = LakeRows(table, self._select)
-        self._rewrites = Rewrites(table, self._rows, self._position)
+        self._rows = LakeRowReader(table, self._select)
+        self._rewrites = RewriteTracker(table, self._rows, self._trained_offset)
 
-    def _position(self, name: str) -> int | None:
-        return self._learned[self._read_as[name]] if name in self._read_as else None
+    def _trained_offset(self, name: str) -> int | None:
+        return (
+            self._trained_offsets[self._trained_names[name]]
+            if name in self._trained_names
+            else None
+        )
 
-    def _own(self, partition: str) -> str:
+    def _live_file_name(self, partition: str) -> str:
         names = _file_names(partition)
-        return next((name for name in names if name in self._live), names[0])
+        return next((name for name in names if name in self._live_files), names[0])
 
-    def _file(self, partition: str, begin: int) -> tuple[TableFile, int | None]:
+    def _resolve_file(self, partition: str, begin: int) -> tuple[TableFile, int | None]:
         """Find the file of a partition, and the commit that removed it, if any."""
         for is_current in (False, True):
-            if (file := self._live.get(self._own(partition))) is not None:
+            if (file := self._live_files.get(self._live_file_name(partition))) is not None:
                 return file, None
             for name in _file_names(partition):
-                if (removal := self._rewrites.history.removal(name)) is not None:
+                if (removal := self._rewrites.history.find_removal(name)) is not None:
                     return removal[1], removal[0]
             if not is_current:
                 try:
-                    self._use(self._reopen() or self._table, self._learned)
+                    self._set_table(self._reopen() or self._table, self._trained_offsets)
                 except SourceSpecError as error:
                     raise SourceError(partition, begin, str(error)) from error
         raise SourceError(
             partition, begin, "the table no longer has this file; its unread records are lost"
         )
 
-    def _mask(self, partition: str, file: TableFile, removed_at: int | None) -> Mask:
+    def _skip_mask(self, partition: str, file: TableFile, removed_at: int | None) -> Mask:
         """Return a mask of the rows to skip: those already trained on, or deleted by a file rewrite."""
         mask: Mask = False
         if (after := _AFTER.search(partition)) and self._event_time is not None:
-            mask = self._rows.until(file, self._event_time, int(after[1]))
-        elif self._gone:
-            mask = self._rewrites.inherited(
+            mask = self._rows.mask_until(file, self._event_time, int(after[1]))
+        elif self._removed_partitions:
+            mask = self._rewrites.already_trained_mask(
                 file.partition, -1 if removed_at is None else removed_at
             )
         if removed_at is None or mask is True:
@@ -169,15 +177,16 @@ class TableSource:
 
     def _find_unfinished(self) -> list[str]:
         found = set()
-        for file, index in self._rewrites.unfinished():
+        for file, index in self._rewrites.unfinished_files():
             successors = (
-                self._read_as.get(file.partition) for file in self._rewrites.history[index].added
+                self._trained_names.get(file.partition)
+                for file in self._rewrites.history[index].added
             )
             if self._rewrites.exists(file):
-                found.add(self._read_as[file.partition])
+                found.add(self._trained_names[file.partition])
             elif any(name and not _AFTER.search(name) for name in successors):
                 self._notes.append(
-                    f"{file} was deleted from storage after {self._position(file.partition)} of its {file.records} "
+                    f"{file} was deleted from storage after {self._trained_offset(file.partition)} of its {file.records} "
                     "records were trained on. The model may lack the others"
                 )
         return sorted(found)
@@ -185,26 +194,31 @@ class TableSource:
     def _check_untraceable(self, newest_us: int) -> None:
         """Skip already-trained rows by event time, or warn, if a rewritten file's originals are deleted."""
         history = self._rewrites.history
-        lost = {name for name in self._gone if not any(map(history.removal, _file_names(name)))}
+        lost = {
+            name
+            for name in self._removed_partitions
+            if not any(map(history.find_removal, _file_names(name)))
+        }
         files, sources = [], set[str]()
         by_commit: dict[int | None, set[str] | None] = {}
-        for name, file in self._live.items():
-            if name in self._read_as:
+        for name, file in self._live_files.items():
+            if name in self._trained_names:
                 continue
-            if (index := history.origin(name)) not in by_commit:
-                by_commit[index] = self._rewrites.untraceable(name, has_lost_files=bool(lost))
+            if (index := history.find_adding_commit(name)) not in by_commit:
+                by_commit[index] = self._rewrites.untraceable_files(name, has_lost_files=bool(lost))
             if (read := by_commit[index]) is not None:
                 files.append(file)
-                sources |= {self._read_as[partition] for partition in read}
+                sources |= {self._trained_names[partition] for partition in read}
         if not files:
             return
         if self._event_time is not None:
             old = sum(
-                int(self._rows.until(file, self._event_time, newest_us).sum()) for file in files
+                int(self._rows.mask_until(file, self._event_time, newest_us).sum())
+                for file in files
             )
             if not old:
                 return
-            if old == sum(self._learned[name] for name in sources or lost):
+            if old == sum(self._trained_offsets[name] for name in sources or lost):
                 self._names |= {
                     file.partition: f"{file.partition}~after-{newest_us}" for file in files
                 }
@@ -225,6 +239,6 @@ def _file_names(partition: str) -> Sequence[str]:
 
     The folder may have been read as plain files, from its subfolder `data`, or before it was copied.
     """
-    name = parse_name(FilePart.named(_AFTER.sub("", partition)).file)[0]
+    name = parse_partition_name(FilePart.from_name(_AFTER.sub("", partition)).file)[0]
     within = name.rpartition(f"/{ICEBERG_DATA}/")[2]
     return name, f"{ICEBERG_DATA}/{name}", f"{ICEBERG_DATA}/{within}"

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 
 from trilith.base.arrays import F32, F64, I64, Int
-from trilith.base.jit.decorators import called_with, inlined, kernel, out_of_line
+from trilith.base.jit.decorators import inlined, kernel, out_of_line, with_signature
 
 # The mean of sigmoid(N(m, v)) is about sigmoid(m / sqrt(1 + _PROBIT * v)) (MacKay 1992).
 _PROBIT = math.pi / 8
@@ -51,7 +51,7 @@ class Terms(NamedTuple):
 
 
 @inlined
-def _add(target: np.ndarray, factor: float | np.floating, source: np.ndarray) -> None:
+def _add_scaled(target: np.ndarray, factor: float | np.floating, source: np.ndarray) -> None:
     for i in range(len(source)):
         target[i] += factor * source[i]
 
@@ -64,7 +64,7 @@ def _dot(left: F32, right: F32) -> float:
     return total
 
 
-@called_with(matrices="rows priors tags work", cubes="solved")
+@with_signature(matrices="rows priors tags work", cubes="solved")
 @kernel
 def solve_heads(rows: F32, priors: F32, slots: I64, tags: F32, solved: F32, work: F64) -> None:
     """Write the posterior of head i to solved[slots[i]], unless the slot's tag shows that it is there already.
@@ -81,12 +81,12 @@ def solve_heads(rows: F32, priors: F32, slots: I64, tags: F32, solved: F32, work
             tag[i] = word
         # A row that expired between a pull and its push can be indefinite, until more evidence arrives.
         for attempt in range(_ATTEMPTS if changes else 0):
-            if _solve(row, prior, 4.0**attempt, solved[slots[head]], work):
+            if _invert_precision(row, prior, 4.0**attempt, solved[slots[head]], work):
                 break
 
 
 @inlined
-def _solve(row: F32, prior: F32, ridge: float, out: F32, work: F64) -> bool:
+def _invert_precision(row: F32, prior: F32, ridge: float, out: F32, work: F64) -> bool:
     """Invert the precision matrix by Gauss-Jordan elimination, and return whether it is positive definite."""
     is_definite = True
     d = at = len(prior)
@@ -105,7 +105,7 @@ def _solve(row: F32, prior: F32, ridge: float, out: F32, work: F64) -> bool:
         for i in range(d):
             if i != k and work[i, k]:
                 factor, work[i, k] = work[i, k], 0.0
-                _add(work[i], -factor, scaled)
+                _add_scaled(work[i], -factor, scaled)
     for i in range(d):
         out[0, i] = work[i, d]
         for j in range(d):
@@ -114,7 +114,7 @@ def _solve(row: F32, prior: F32, ridge: float, out: F32, work: F64) -> bool:
 
 
 @out_of_line
-def _read(
+def _load_example(
     example: Int,
     weights: Terms,
     sums: F64,
@@ -136,7 +136,7 @@ def _read(
             for i in range(d):
                 gain[i] = 0
             for i in range(d):
-                _add(gain, value * context[i], head[1 + i])
+                _add_scaled(gain, value * context[i], head[1 + i])
             blocks[_MEAN, count] = value * _dot(head[0], context)
             blocks[_VARIANCE, count] = max(value * _dot(gain, context), 0.0)
             own += heads.own[f] * blocks[_VARIANCE, count]
@@ -156,7 +156,7 @@ def _read(
     return count, mean, variance, own
 
 
-@called_with(matrices="sums contexts blocks gains out", cubes="solved")
+@with_signature(matrices="sums contexts blocks gains out", cubes="solved")
 @kernel
 def predict(
     weights: Terms,
@@ -174,14 +174,16 @@ def predict(
     Scratch: blocks, float64[BLOCK_ROWS, most blocks per example]; gains, float32[most heads per example, d].
     """
     for i in range(len(contexts)):
-        _, mean, variance, own = _read(i, weights, sums, heads, solved, contexts, blocks, gains)
+        _, mean, variance, own = _load_example(
+            i, weights, sums, heads, solved, contexts, blocks, gains
+        )
         shrink = 1 / math.sqrt(1 + _PROBIT * variance)
         out[0, i] = shrink * mean
         out[1, i], out[2, i] = shrink * math.sqrt(variance), shrink * math.sqrt(own)
 
 
 @inlined
-def _predicted(mean: float, variance: float) -> tuple[float, float, float]:
+def _shrunk_prediction(mean: float, variance: float) -> tuple[float, float, float]:
     """Return the factor by which uncertainty shrinks the logit, the prediction, and the loss's curvature."""
     shrink = 1 / math.sqrt(1 + _PROBIT * variance)
     chance = 1 / (1 + math.exp(-shrink * mean))
@@ -189,26 +191,26 @@ def _predicted(mean: float, variance: float) -> tuple[float, float, float]:
 
 
 @inlined
-def _before_negative(mean: float, variance: float, blocks: F64, count: int) -> tuple[float, float]:
+def _undo_negative(mean: float, variance: float, blocks: F64, count: int) -> tuple[float, float]:
     """Return the mean and variance that a negative label would turn into the given ones.
 
     Sets each block's _RATIO to its variance before that label, divided by its current variance.
     """
     before = mean
-    chance, curvature = _predicted(mean, variance)[1:]
+    chance, curvature = _shrunk_prediction(mean, variance)[1:]
     for _ in range(_ROUNDS):
         variance = 0.0
         for k in range(count):
             blocks[_RATIO, k] = 1 / (1 - curvature * blocks[_VARIANCE, k] * blocks[_RATIO, k])
             variance += blocks[_VARIANCE, k] * blocks[_RATIO, k]
         before = mean + variance * chance / math.sqrt(1 + _PROBIT * variance)
-        chance, curvature = _predicted(before, variance)[1:]
+        chance, curvature = _shrunk_prediction(before, variance)[1:]
     return before, variance
 
 
-@called_with(matrices="sums contexts blocks gains added slopes", cubes="solved")
+@with_signature(matrices="sums contexts blocks gains added slopes", cubes="solved")
 @kernel
-def learn(
+def train_examples(
     weights: Terms,
     sums: F64,
     heads: Terms,
@@ -234,11 +236,13 @@ def learn(
     for e in range(n):
         if importance[e] <= 0:
             continue
-        count, mean, variance, _ = _read(e, weights, sums, heads, solved, contexts, blocks, gains)
+        count, mean, variance, _ = _load_example(
+            e, weights, sums, heads, solved, contexts, blocks, gains
+        )
         corrects = has_fake_negatives and labels[e] > 0
         if corrects:
-            mean, variance = _before_negative(mean, variance, blocks, count)
-        shrink, chance, curvature = _predicted(mean, variance)
+            mean, variance = _undo_negative(mean, variance, blocks, count)
+        shrink, chance, curvature = _shrunk_prediction(mean, variance)
         error, limit = shrink * (labels[e] - chance), _LARGEST_LOGIT / shrink
         by_variance = -0.5 * _PROBIT * shrink * shrink * mean
         if corrects:
@@ -263,12 +267,12 @@ def learn(
                     slope[0] += step * moved
                     slope[1] += curvature * moved * moved
                 scale, begin = value / (1 - curvature * blocks[_VARIANCE, k]), d
-                _add(head[0], np.float32(step), gain)
-                _add(row, np.float32(scale * (step + curvature * blocks[_MEAN, k])), context)
+                _add_scaled(head[0], np.float32(step), gain)
+                _add_scaled(row, np.float32(scale * (step + curvature * blocks[_MEAN, k])), context)
                 for i in range(d):
-                    _add(head[1 + i], np.float32(-curvature * gain[i]), gain)
+                    _add_scaled(head[1 + i], np.float32(-curvature * gain[i]), gain)
                     factor = np.float32(scale * value * curvature * context[i])
-                    _add(row[begin:], factor, context[i:])
+                    _add_scaled(row[begin:], factor, context[i:])
                     begin += d - i
                 k += 1
         for f in range(len(weights.own)):

@@ -7,13 +7,13 @@ import math
 import numpy as np
 
 from trilith.base.arrays import F32, I64, U64
-from trilith.base.jit.decorators import called_with, kernel
+from trilith.base.jit.decorators import kernel, with_signature
 from trilith.ps.kernels.hashing import mix64
 
 
-@called_with(matrices="out")
+@with_signature(matrices="out")
 @kernel
-def add_signs(fids: U64, offsets: I64, mask: np.uint64, missing: np.uint64, out: F32) -> None:
+def add_projections(fids: U64, offsets: I64, mask: np.uint64, missing: np.uint64, out: F32) -> None:
     """Add the direction of each ID to its example's row of `out`, divided by the root of its list's length.
 
     offsets: As in posterior.Terms. An ID adds nothing if its bits in `mask` are `missing` or all set.

@@ -7,7 +7,7 @@ import math
 import numpy as np
 
 from trilith.base.arrays import F32, I64, U64, Int
-from trilith.base.jit.decorators import called_with, kernel
+from trilith.base.jit.decorators import kernel, with_signature
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import prefetch_line
 
@@ -18,9 +18,9 @@ _ROUNDING = 1e-3
 _ONE, _TWO = np.uint64(1), np.uint64(2)
 
 
-@called_with(matrices="numbers rules edges codes members out")
+@with_signature(matrices="numbers rules edges codes members out")
 @kernel
-def write_keys(
+def write_pair_keys(
     numbers: F32, rules: I64, edges: F32, codes: U64, members: I64, prefixes: U64, out: U64
 ) -> None:
     """Hash pairs of codes into `out` (uint64[n, k]). A code is a feature ID, or stands for a number's bucket.
@@ -45,7 +45,7 @@ def write_keys(
             out[i, key] = prefixes[key] | mixed & _IDENTITY
 
 
-@called_with(matrices="places amounts rows added out")
+@with_signature(matrices="places amounts rows added out")
 @kernel
 def read_and_count(
     places: I64,

@@ -12,7 +12,7 @@ from llvmlite import binding as llvm
 from llvmlite import ir
 from numba.core import types
 
-from trilith.base.jit.llvmlite_private import compile_for
+from trilith.base.jit.llvmlite_private import set_target_features
 from trilith.ps.kernels.intrinsics import address_of, cgutils, intrinsic, splat
 
 if TYPE_CHECKING:
@@ -40,14 +40,14 @@ def _emulated_dot(builder: Any, sums: Any, left: Any, right: Any) -> Any:
     kind = ir.FunctionType(_FLOATS, [_FLOATS] * 3)
     fma = cgutils.get_or_insert_function(builder.module, kind, f"llvm.fma.v{LANES}f32")
 
-    def flushed(words: Any) -> Any:
+    def flush_subnormals(words: Any) -> Any:
         is_tiny = builder.icmp_unsigned("==", builder.and_(words, _WORDS(_EXPONENT)), _WORDS(0))
         zero = builder.and_(words, _WORDS(_SIGN))
         return builder.bitcast(builder.select(is_tiny, zero, words), _FLOATS)
 
     for half, operand in ((builder.and_, _HIGH_HALF), (builder.shl, 16)):
-        factors = [flushed(half(words, _WORDS(operand))) for words in (left, right)]
-        sums = flushed(builder.bitcast(builder.call(fma, [*factors, sums]), _WORDS))
+        factors = [flush_subnormals(half(words, _WORDS(operand))) for words in (left, right)]
+        sums = flush_subnormals(builder.bitcast(builder.call(fma, [*factors, sums]), _WORDS))
     return sums
 
 
@@ -60,7 +60,7 @@ def tile_function(module: Any, *, is_native: bool) -> Any:
     if function.is_declaration:
         function.linkage = "internal"
         if is_native:
-            compile_for(function, _FEATURES)
+            set_target_features(function, _FEATURES)
         _define_tile(function, dot)
     return function
 
@@ -69,7 +69,7 @@ def _define_tile(function: Any, dot: Callable[..., Any]) -> None:
     left, row_step, depth_step, panel, depth, start, out, width, adds = function.args
     builder = ir.IRBuilder(function.append_basic_block())
 
-    def vector(matrix: Any, row: Any, width: Any, column: int) -> Any:
+    def vector_pointer(matrix: Any, row: Any, width: Any, column: int) -> Any:
         at = builder.add(builder.mul(row, width), _INT(column))
         return builder.bitcast(builder.gep(matrix, [at]), _FLOATS.as_pointer())
 
@@ -77,16 +77,18 @@ def _define_tile(function: Any, dot: Callable[..., Any]) -> None:
     sums = {cell: cgutils.alloca_once_value(builder, _FLOATS(0.0)) for cell in cells}
     with builder.if_then(cgutils.is_true(builder, adds)):
         for i, j in cells:
-            builder.store(builder.load(vector(start, _INT(i), width, j), align=4), sums[i, j])
+            builder.store(
+                builder.load(vector_pointer(start, _INT(i), width, j), align=4), sums[i, j]
+            )
     with cgutils.for_range(builder, depth) as loop:
         line = builder.gep(left, [builder.mul(loop.index, depth_step)])
         for i, j in cells:
             pair = builder.load(builder.gep(line, [builder.mul(_INT(i), row_step)]))
-            pairs = builder.load(vector(panel, loop.index, _INT(COLUMNS), j), align=4)
+            pairs = builder.load(vector_pointer(panel, loop.index, _INT(COLUMNS), j), align=4)
             words = [builder.bitcast(own, _WORDS) for own in (splat(builder, pair, LANES), pairs)]
             builder.store(dot(builder, builder.load(sums[i, j]), *words), sums[i, j])
     for i, j in cells:
-        builder.store(builder.load(sums[i, j]), vector(out, _INT(i), width, j), align=4)
+        builder.store(builder.load(sums[i, j]), vector_pointer(out, _INT(i), width, j), align=4)
     builder.ret_void()
 
 
@@ -126,7 +128,7 @@ def multiply_tile(
     return types.void(types.boolean, left, size, size, panel, size, start, out, size, size), codegen
 
 
-def _rounded(builder: Any, words: Any) -> Any:
+def _round_to_bfloat16(builder: Any, words: Any) -> Any:
     """Round float32 values to bfloat16 in their high halves, with ties to even. A NaN stays one."""
     is_odd = builder.and_(builder.lshr(words, _WORDS(16)), _WORDS(1))
     nearest = builder.add(builder.add(words, _WORDS(0x7FFF)), is_odd)
@@ -139,17 +141,17 @@ def pack_pairs(typingctx: Any, out: Any, to: Any, values: Any, at: Any, apart: A
     """Write LANES words to out[to:]. Each pairs values[at + i] with the value `apart` later, or with zero if that is 0."""
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        def vector(array: int, index: Any) -> Any:
+        def vector_pointer(array: int, index: Any) -> Any:
             pointer = address_of(context, builder, signature.args[array], args[array], index)
             return builder.bitcast(pointer, _WORDS.as_pointer())
 
         low, high = (
-            _rounded(builder, builder.load(vector(2, index), align=4))
+            _round_to_bfloat16(builder, builder.load(vector_pointer(2, index), align=4))
             for index in (args[3], builder.add(args[3], args[4]))
         )
         kept = builder.select(cgutils.is_true(builder, args[4]), _WORDS(_HIGH_HALF), _WORDS(0))
         words = builder.or_(builder.lshr(low, _WORDS(16)), builder.and_(high, kept))
-        builder.store(words, vector(0, args[1]), align=4)
+        builder.store(words, vector_pointer(0, args[1]), align=4)
         return context.get_dummy_value()
 
     return types.void(out, types.int64, values, types.int64, types.int64), codegen

@@ -31,7 +31,7 @@ _ZERO, _ONE = np.float32(0), np.float32(1)
 
 
 @inlined
-def _cell(keys: I64, begin: Int, size: Int, item: Int) -> Int:
+def _find_cell(keys: I64, begin: Int, size: Int, item: Int) -> Int:
     """Return the index of an item's cell in a hash set, or of the empty cell where it belongs."""
     at = np.int64(np.uint64(item) * np.uint64(0x9E3779B97F4A7C15) >> np.uint64(40)) & (size - 1)
     while load(keys, begin + at) != 0 and load(keys, begin + at) != item + 1:
@@ -58,7 +58,7 @@ def add_candidates(
             store(found, i, np.int64(-1))
             if item < 0 or left == 0:
                 continue
-            at, count = _cell(keys, r * size, size, item), load(counts, r)
+            at, count = _find_cell(keys, r * size, size, item), load(counts, r)
             if load(keys, at) == 0 and (limit < 0 or count < most):
                 store(keys, at, item + 1)
                 store(numbers, at, np.int32(-1 if limit < 0 else count))
@@ -149,7 +149,7 @@ def add_neighbor_candidates(
                 for j in range(np.int64(load(words, row + LIST_USED))):
                     item = np.int64(load(words, own + 2 * entries + j)) << 32
                     item |= np.int64(load(words, own + entries + j))
-                    cell = _cell(cells, 0, cells.shape[0], item)
+                    cell = _find_cell(cells, 0, cells.shape[0], item)
                     if load(cells, cell) == 0:
                         store(cells, cell, item + 1)
                         store(ranks, cell, np.int32(n))
@@ -173,7 +173,7 @@ def add_neighbor_candidates(
         # Excluded items and earlier candidates do not count toward the limit.
         new, left = np.int64(0), min(load(limits, r), most - load(counts, r))
         for i in range(n):
-            if load(keys, _cell(keys, r * size, size, load(cells, load(met, i)) - 1)) == 0:
+            if load(keys, _find_cell(keys, r * size, size, load(cells, load(met, i)) - 1)) == 0:
                 store(scores, new, _relatedness(sums, i * SUMS))
                 new += 1
         least = _kth_largest(scores, new, left - 1) if 0 < left < new else _ZERO
@@ -183,7 +183,10 @@ def add_neighbor_candidates(
         for i in range(n):
             item = load(cells, load(met, i)) - 1
             store(cells, load(met, i), np.int64(0))
-            at, score = np.int64(_cell(keys, r * size, size, item)), _relatedness(sums, i * SUMS)
+            at, score = (
+                np.int64(_find_cell(keys, r * size, size, item)),
+                _relatedness(sums, i * SUMS),
+            )
             if load(keys, at) == 0:
                 if left <= 0 or score < least or (score == least and ties <= 0):
                     continue

@@ -35,7 +35,7 @@ USUAL_CANDIDATES = 100
 
 
 @inlined
-def _entry(views: U32, at: Int, item: Int) -> Int:
+def _find_view_entry(views: U32, at: Int, item: Int) -> Int:
     """Return the index of an item's entry in the row that starts at views[at], or -1."""
     first = at + HISTORY_HEAD
     for entry in range(first, first + ENTRY * np.int64(load(views, at + HISTORY_USED)), ENTRY):
@@ -45,14 +45,14 @@ def _entry(views: U32, at: Int, item: Int) -> Int:
 
 
 @kernel
-def first_unseen(views: U32, width: Int, items: I64, out: I64) -> None:
+def write_first_unseen(views: U32, width: Int, items: I64, out: I64) -> None:
     """Write the first of the items that each user was not shown to `out` (int64[users * k]), padded with -1."""
     users = views.shape[0] // width
     k = out.shape[0] // users
     for user in range(users):
         count = 0
         for i in range(items.shape[0]):
-            if count < k and _entry(views, user * width, load(items, i)) < 0:
+            if count < k and _find_view_entry(views, user * width, load(items, i)) < 0:
                 store(out, user * k + count, load(items, i))
                 count += 1
         for i in range(count, k):
@@ -60,7 +60,7 @@ def first_unseen(views: U32, width: Int, items: I64, out: I64) -> None:
 
 
 @kernel
-def write_ignored(
+def write_ignored_view_inputs(
     views: U32, width: Int, now_s: F64, users: I64, items: I64, clicks: I64, out: F32
 ) -> None:
     """Describe n pairs of a user's row and an item, which the user has clicked clicks[i] times.
@@ -71,7 +71,7 @@ def write_ignored(
     n = items.shape[0]
     for i in range(n):
         at, ignored, days = load(users, i) * width, 0.0, 0.0
-        entry = _entry(views, at, load(items, i))
+        entry = _find_view_entry(views, at, load(items, i))
         if entry >= 0:
             rest = np.int64(load(views, entry + 2))
             weight = 2.0 ** (((rest >> WEIGHT_SHIFT) - UNIT_CODE) / CODES_PER_DOUBLING)
@@ -85,13 +85,13 @@ def write_ignored(
 
 
 @inlined
-def _decayed(rows: F64, at: Int, h: Int, half_life_s: float, now_s: float) -> float:
+def _decayed_count(rows: F64, at: Int, h: Int, half_life_s: float, now_s: float) -> float:
     count, halvings = load(rows, at + COUNTS + h), (now_s - load(rows, at + LATEST)) / half_life_s
     return 0.0 if count == 0 or halvings > 40 else float(count * 2.0**-halvings)
 
 
 @kernel
-def write_rates(rows: F64, half_lives_s: F64, mean: F64, places: I64, out: F32) -> None:
+def write_click_rates(rows: F64, half_lives_s: F64, mean: F64, places: I64, out: F32) -> None:
     """Describe n candidates by the rows places[i] of the @outcomes table. The last row is that of all items.
 
     mean: float64[1], the clicks per view of all items.
@@ -105,8 +105,8 @@ def write_rates(rows: F64, half_lives_s: F64, mean: F64, places: I64, out: F32) 
     for i in range(n):
         at = load(places, i) * 2 * part
         for h in range(lives):
-            expected = load(mean, 0) * _decayed(rows, at, h, load(half_lives_s, h), now_s)
-            clicks = _decayed(rows, at + part, h, load(half_lives_s, h), now_s)
+            expected = load(mean, 0) * _decayed_count(rows, at, h, load(half_lives_s, h), now_s)
+            clicks = _decayed_count(rows, at + part, h, load(half_lives_s, h), now_s)
             ratio = (clicks + SMOOTHING) / (expected + SMOOTHING)
             store(out, h * n + i, np.float32(0 if ratio == 1 else math.log(ratio)))
             store(out, (lives + h) * n + i, np.float32(math.log1p(expected) if expected else 0))

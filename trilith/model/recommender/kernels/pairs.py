@@ -23,7 +23,9 @@ _Out = tuple[I64, I64, F32]
 
 
 @inlined
-def _pair(out: _Out, at: Int, first: Int, second: Int, distance: Int, weight: np.float32) -> Int:
+def _write_pair(
+    out: _Out, at: Int, first: Int, second: Int, distance: Int, weight: np.float32
+) -> Int:
     """Write the entries for two items of one user from the index `at` on, and return the next index."""
     lists, others, weights = out
     store(lists, at, 2 * second + 1)
@@ -74,11 +76,11 @@ def find_pairs(
                 later += 1
             elif distance < BEFORE:
                 distance += 1
-                pairs = np.int64(_pair(out, pairs, other, item, distance, weight))
+                pairs = np.int64(_write_pair(out, pairs, other, item, distance, weight))
         # If a full history has only later items, their distance is unknown.
         if is_new and HISTORY_HEAD + ENTRY * later < width:
             for j in range(max(int(later) - BEFORE, 0), later):
                 other = identity_at(histories, at + HISTORY_HEAD + ENTRY * j)
-                pairs = np.int64(_pair(out, pairs, item, other, later - j, weight))
+                pairs = np.int64(_write_pair(out, pairs, item, other, later - j, weight))
         add_entry(histories, at, width, events, ENTRY * i)
     return pairs
