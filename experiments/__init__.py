@@ -2,5 +2,5 @@
 
 import os
 
-# Before numpy loads. Seeds run side by side, and the number of threads decides a product's last bits (ADR 0011).
+# Before numpy loads. Seeds run side by side, and the number of threads decides a product's last bits (docs/design/parallel-training.md#determinism).
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")

@@ -1,4 +1,4 @@
-"""Merge rules, which define how a shard applies an update to a row of a state table (ADR 0085).
+"""Merge rules, which define how a shard applies an update to a row of a state table (docs/design/state.md#merge-rules).
 
 Rows are arrays of 32-bit words with the dtype float32. A rule may read the words as any type.
 Importing this module loads no kernels, so offline commands can use it.

@@ -28,7 +28,7 @@ GENERATORS = ("grpcio-tools", "mypy-protobuf")
 
 # The generated code refuses to be imported under an older grpcio than this line states.
 GRPC_FLOOR = re.compile(r"^GRPC_GENERATED_VERSION = '([\d.]+)'$", re.MULTILINE)
-# protobuf 5 generates the same code, except for the version in this check (ADR 0010).
+# protobuf 5 generates the same code, except for the version in this check (docs/design/rpc.md#transport).
 PROTOBUF_CHECK = re.compile(rb"from .* import runtime_version .*\n|_runtime_version\.Val[^)]*\)\n")
 
 

@@ -1,4 +1,4 @@
-"""Receipts: clients report which responses they used, and servers log only those as impressions (ADR 0073).
+"""Receipts: clients report which responses they used, and servers log only those as impressions (docs/design/joiner.md#impressions).
 
 A server cannot tell by itself whether its response was used. The response may arrive after the client's
 deadline, or after another server's response to a hedged request.

@@ -1,4 +1,4 @@
-"""Derive a build's version from its commit, so that later builds sort higher even without tags (ADR 0065).
+"""Derive a build's version from its commit, so that later builds sort higher even without tags (docs/design/library.md#builds).
 
 The build loads this file before anything is installed, so it imports only the standard library.
 """

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class DelayedLabels:
-    """The steps that worker.enrichment adds for a replay with delayed labels (ADR 0096). Not thread-safe.
+    """The steps that worker.enrichment adds for a replay with delayed labels (docs/design/joiner.md#replay). Not thread-safe.
 
     Served values are saved before the push that covers their records, so every checkpoint finds them.
     """

@@ -1,4 +1,4 @@
-"""Early stopping, which ends the extra passes when the loss on the stream's last records rises (ADR 0122)."""
+"""Early stopping, which ends the extra passes when the loss on the stream's last records rises (docs/design/sources.md#passes)."""
 
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -1,4 +1,4 @@
-"""Deduplicate each training batch, fill in its stateful features, and attach its state updates (ADR 0085)."""
+"""Deduplicate each training batch, fill in its stateful features, and attach its state updates (docs/design/state.md#merge-rules)."""
 
 from __future__ import annotations
 

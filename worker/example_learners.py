@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 class ExampleLearner(SynchronousLearner):
     """A learner that trains one example at a time, inside the job's only shard in this process.
 
-    A deep model's factorization machine trains per example, and its layers train per batch (ADR 0027).
+    A deep model's factorization machine trains per example, and its layers train per batch (docs/design/optimizers.md#per-example).
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Count a batch's views and clicks for the selection rules, and train a feed's click model (ADR 0132)."""
+"""Count a batch's views and clicks for the selection rules, and train a feed's click model (docs/design/retrieval.md#feed)."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ class Assignment:
         worker counts from zero, the coordinator sums the counts, and an open metrics window loses its exact
         AUC.
     partitions_in_job: The total number of partitions across all workers.
-    retired: The offsets of deleted input files, of which the shards hold only the sums (ADR 0129).
+    retired: The offsets of deleted input files, of which the shards hold only the sums (docs/design/checkpoints.md#retention).
     """
 
     generation: int

@@ -53,10 +53,10 @@ class WorkerSettings:
     max_unusable: The largest allowed fraction of rejected records.
     learns_once: Whether to drop duplicate events.
     item, exposure: The recommended feature, if any, and the state of its selection rules.
-    compensates: Whether to correct stale gradients (ADR 0070).
-    shrinks_batches: Whether a young model's batches are divided among the workers (ADR 0071).
-    make_recommender: For the top-k metrics of a model with serve.recommend (ADR 0094).
-    waiting: Set if labels are delayed. The folder for what was served until they arrive (ADR 0096).
+    compensates: Whether to correct stale gradients (docs/design/parallel-training.md#delay).
+    shrinks_batches: Whether a young model's batches are divided among the workers (docs/design/parallel-training.md#alignment).
+    make_recommender: For the top-k metrics of a model with serve.recommend (docs/design/retrieval.md#metrics).
+    waiting: Set if labels are delayed. The folder for what was served until they arrive (docs/design/joiner.md#replay).
     """
 
     metrics: MetricsSpec

@@ -1,4 +1,4 @@
-"""Train a recommender: update its state with every event, and train its ranker on a sample of them (ADR 0091)."""
+"""Train a recommender: update its state with every event, and train its ranker on a sample of them (docs/design/retrieval.md#recommender)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sample positive examples before training, and find what Recommend would have returned (ADR 0094).
+"""Sample positive examples before training, and find what Recommend would have returned (docs/design/retrieval.md#metrics).
 
 The cost is budgeted in examples, not in seconds, so a job samples the same events in every run. This module
 never modifies a shard.

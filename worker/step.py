@@ -142,7 +142,7 @@ class TrainingStep:
 
 @dataclass(frozen=True, slots=True)
 class Compensation:
-    """Adds to each push the data that shards need to correct stale gradients (delay compensation, ADR 0070).
+    """Adds to each push the data that shards need to correct stale gradients (delay compensation, docs/design/parallel-training.md#delay).
 
     fields: The number of embeddings per example.
     batch_size: The full batch size. Smaller batches get proportionally less weight in dense updates.

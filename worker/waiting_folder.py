@@ -1,4 +1,4 @@
-"""The folder in which a replay keeps what was served until the labels arrive (ADR 0096).
+"""The folder in which a replay keeps what was served until the labels arrive (docs/design/joiner.md#replay).
 
 Each partition has a subfolder with these files:
 

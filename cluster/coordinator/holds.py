@@ -1,4 +1,4 @@
-"""Pause or hold publishing, and keep that state and its checkpoints in the store (docs/adr/0042)."""
+"""Pause or hold publishing, and keep that state and its checkpoints in the store (docs/design/replicas.md#guard)."""
 
 from __future__ import annotations
 

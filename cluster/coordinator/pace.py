@@ -1,4 +1,4 @@
-"""Compute heartbeat and polling intervals that grow with job size, to limit coordinator load (ADR 0074)."""
+"""Compute heartbeat and polling intervals that grow with job size, to limit coordinator load (docs/design/control-plane.md#heartbeats)."""
 
 from __future__ import annotations
 

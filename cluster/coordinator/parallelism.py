@@ -1,4 +1,4 @@
-"""Decide how many workers a job can use, so that each one trains on full batches (ADR 0124)."""
+"""Decide how many workers a job can use, so that each one trains on full batches (docs/design/parallel-training.md#workers)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Represent a base snapshot as a stream of small blocks, so that no process holds a copy of it (ADR 0128).
+"""Represent a base snapshot as a stream of small blocks, so that no process holds a copy of it (docs/design/checkpoints.md#snapshots).
 
 A reader starts with empty tables at every piece that has `base` set, and writes the rows of all pieces in order.
 It takes everything else from the last piece. A piece's arrays are valid only until the next piece is requested.

@@ -1,4 +1,4 @@
-"""Split large dense variables into slices, so that each shard holds an equal part (ADR 0076).
+"""Split large dense variables into slices, so that each shard holds an equal part (docs/design/parallel-training.md#slices).
 
 In model updates and messages, a slice is a flat dense variable of its own. Its key, such as `mlp.0.weight[2/4
 of 4096x1024]`, lets a reader join slices without knowing the model.

@@ -83,7 +83,7 @@ class _Variable:
         return self.words[self.spec.size :]
 
     def average(self, grad: F32, origin: Origin, version: int) -> F32:
-        """Return a worker's gradient, averaged with gradients that others computed concurrently (ADR 0070).
+        """Return a worker's gradient, averaged with gradients that others computed concurrently (docs/design/parallel-training.md#delay).
 
         If the worker read its weights before the latest optimizer step, that step is undone first.
         """

@@ -8,7 +8,7 @@ shards as floats, so no word may look like NaN or a huge float. The words hold:
 - the last tick of each outcome, where outcome 0 means that the ID was seen
 - the item that the ID last acted on, in two 24-bit halves
 - the counts of both panes, by window and outcome
-- the order of the last action within its tick (ps.event_order)
+- the order of the last action within its tick (ps.state.event_order)
 
 In each window, the outcomes are followed by the count and sum of each numeric column, for both panes, in
 30-bit parts, lowest first (ps.state.counters.encode_parts). The sum is a signed 120-bit integer in units of

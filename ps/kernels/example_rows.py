@@ -6,7 +6,7 @@ creation does not depend on training results, unless the table evicts. See bench
 offsets: int64[n + 1], the start of each example's feature IDs.
 rows: int64[row_scratch_length(...)]. The row of fids[i] (or -1) is rows[i - offsets[chunk's first example]].
 recent: uint64[RECENT], a direct-mapped cache of (hash tag, row number) that lasts between calls. An entry counts
-    only if its row has the right key, so the cache is never invalidated and cannot change a result (ADR 0102).
+    only if its row has the right key, so the cache is never invalidated and cannot change a result (docs/design/tables.md#row-cache).
 mixed: uint64[RING + len(rows)], scratch for ps.kernels.lookup and for the IDs that the cache lacks.
 """
 

@@ -304,7 +304,7 @@ def _split_one_line(
 def grow_index(t: HasRows, key_stride: Int, most_lines: Int) -> None:
     """Grow a small index by up to `most_lines` more than its load requires.
 
-    In a sparse index, few keys need their second line or displace other keys (ADR 0102).
+    In a sparse index, few keys need their second line or displace other keys (docs/design/tables.md#row-cache).
     """
     reserved = t.counters[STASH_AT] // ROWS_PER_LINE
     wanted = min(t.counters[LIVE] // _SPARSE_LOAD, _SPARSE_LINES, reserved)

@@ -68,7 +68,7 @@ def mature_variance(
     floor: np.float32,
     initial: np.float32,
 ) -> np.float32:
-    """Return the next variance of a mature embedding, which rises with evidence of a change (ADR 0121).
+    """Return the next variance of a mature embedding, which rises with evidence of a change (docs/design/optimizers.md#drift).
 
     The height above the floor is a CUSUM statistic (Page 1954) for the hypothesis that half of the embedding
     would predict better. If it leaves the mature range, the variance restarts at half its initial value.

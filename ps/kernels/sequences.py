@@ -1,7 +1,7 @@
 """Kernels for history rows, which hold an ID's latest events, each as a time and a 48-bit value.
 
 A row of k events has 5 k words of 32 bits. It begins with three words per event: the time in 2-second ticks,
-and the value in two 24-bit halves. The events' tie-breaking sort keys follow (ps.event_order). The latest
+and the value in two 24-bit halves. The events' tie-breaking sort keys follow (ps.state.event_order). The latest
 event is first, and a time of 0 ends the row. Merging rows is commutative and idempotent.
 """
 

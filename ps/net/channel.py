@@ -1,4 +1,4 @@
-"""A TCP connection that carries checksummed frames of pushes, pulls and their responses (ADR 0134)."""
+"""A TCP connection that carries checksummed frames of pushes, pulls and their responses (docs/design/rpc.md#frames)."""
 
 from __future__ import annotations
 

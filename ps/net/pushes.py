@@ -1,4 +1,4 @@
-"""Send pushes and pulls to one shard in order, over a single connection (ADR 0134).
+"""Send pushes and pulls to one shard in order, over a single connection (docs/design/rpc.md#frames).
 
 One round trip is in flight at a time, and the next one carries all queued requests. The thread that waits for
 a response reads it, so a round trip needs no thread switch.

@@ -1,4 +1,4 @@
-"""Select the tables, columns and hash buckets of a shard's updates that a replica needs (ADR 0075)."""
+"""Select the tables, columns and hash buckets of a shard's updates that a replica needs (docs/design/replicas.md#updates)."""
 
 from __future__ import annotations
 

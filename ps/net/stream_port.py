@@ -1,4 +1,4 @@
-"""The port on which a shard accepts connections for pushes and pulls (ADR 0134)."""
+"""The port on which a shard accepts connections for pushes and pulls (docs/design/rpc.md#frames)."""
 
 from __future__ import annotations
 

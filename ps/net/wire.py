@@ -4,7 +4,7 @@ A gRPC call carries messages with a msgpack head:
 
     magic 2 | version u8 | kind u8 | head bytes u32 | zero u64 | head | xxh3-64
 
-Pushes, pulls and their responses are array messages, which travel in frames (ADR 0134):
+Pushes, pulls and their responses are array messages, which travel in frames (docs/design/rpc.md#frames):
 
     frame    body bytes u64 | xxh3-64 of the body | array messages
     message  layout number u32 | description bytes u32 | description | numbers | dimensions | arrays

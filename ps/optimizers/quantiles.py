@@ -1,4 +1,4 @@
-"""A dense variable of running quantiles, which merges samples into a sketch of each column (ADR 0098)."""
+"""A dense variable of running quantiles, which merges samples into a sketch of each column (docs/design/models.md#inputs)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A dense variable that holds a generalized linear model on a model's logit and its numeric inputs (ADR 0097).
+"""A dense variable that holds a generalized linear model on a model's logit and its numeric inputs (docs/design/optimizers.md#stacking).
 
 The regression is an extended Kalman filter with a full covariance, in information form. It keeps weighted means
 and co-moments of its terms, and solves a ridge regression after each step. Besides linear terms, it has decision

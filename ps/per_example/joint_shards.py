@@ -1,4 +1,4 @@
-"""Train several shards of this process in place, one example at a time (ADR 0119).
+"""Train several shards of this process in place, one example at a time (docs/design/parallel-training.md#copies).
 
 Each shard finds or creates its rows of a batch, and one kernel call then trains them at their addresses. The
 result is that of a working copy (ps.per_example.working_copy) with a single worker.

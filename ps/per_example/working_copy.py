@@ -1,4 +1,4 @@
-"""Train one example at a time on a worker's copy of a batch's parameters, wherever they live (ADR 0119).
+"""Train one example at a time on a worker's copy of a batch's parameters, wherever they live (docs/design/parallel-training.md#copies).
 
 The worker pulls parameters with their optimizer state, and pushes an offset and a retention for each. A shard
 sets the parameter to offset + retention * current, which is trained + retention * (current - pulled). The

@@ -169,7 +169,7 @@ class ConcurrentShard:
     def train_examples(self, examples: ExamplePush) -> F32 | None:
         """Train one example at a time. Raises NotLeadingError if this process is not the shard's leader.
 
-        Other workers may pull and train rows while this push trains its OutputStages (ADR 0136).
+        Other workers may pull and train rows while this push trains its OutputStages (docs/design/parallel-training.md#locks).
         """
         stages, dense = examples.observed, self._shard.dense
         if not isinstance(stages, OutputStages) or any(

@@ -1,4 +1,4 @@
-"""Find the rows in which a checkpoint differs from a live shard, without loading the checkpoint (ADR 0127)."""
+"""Find the rows in which a checkpoint differs from a live shard, without loading the checkpoint (docs/design/checkpoints.md#rollback)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Event-time alignment, which keeps a job's workers at about the same event time in the stream (ADR 0071).
+"""Event-time alignment, which keeps a job's workers at about the same event time in the stream (docs/design/parallel-training.md#alignment).
 
 Workers train in shared windows of event time. Each worker reports the event times of its next records. When
 all have finished the current window, the next one opens at the earliest reported time. Times are measured in

@@ -1,4 +1,4 @@
-"""Delay compensation, which corrects embedding gradients that were computed from stale weights (ADR 0070).
+"""Delay compensation, which corrects embedding gradients that were computed from stale weights (docs/design/parallel-training.md#delay).
 
 Other workers may update a row between a pull and the push of its gradient g. To second order, the gradient is
 now g + H (w_now - w_pulled), and g g^T estimates the Hessian H (Zheng et al. 2017, arXiv 1609.08326). The

@@ -1,4 +1,4 @@
-"""Sort keys that order the events within one two-second time bucket (ADR 0078). Loads no kernels.
+"""Sort keys that order the events within one two-second time bucket (docs/design/state.md#event-order). Loads no kernels.
 
 A sort key (`order` in the code) is an integer of 60 bits. From the highest bits down it holds:
 - the microseconds since the start of the time bucket;

@@ -1,4 +1,4 @@
-"""The merge rule of pair counts, which needs no event time (ADR 0120)."""
+"""The merge rule of pair counts, which needs no event time (docs/design/state.md#pair-counts)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Store the original string (name) of each feature ID in state tables (ADR 0024).
+"""Store the original string (name) of each feature ID in state tables (docs/design/state.md#names).
 
 Rows have a fixed width, so a long name is split across several tables under the same feature ID.
 """

@@ -1,4 +1,4 @@
-"""Read and write the stream offsets of deleted input files, which checkpoints share in one file (ADR 0129).
+"""Read and write the stream offsets of deleted input files, which checkpoints share in one file (docs/design/checkpoints.md#retention).
 
 In their place, a checkpoint has one partition per pass. It is named after that file and holds their sum.
 """

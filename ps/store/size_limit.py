@@ -1,4 +1,4 @@
-"""Thin out checkpoints until the store fits into a multiple of the model's size (ADR 0129)."""
+"""Thin out checkpoints until the store fits into a multiple of the model's size (docs/design/checkpoints.md#retention)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Store tasks: one shard's part of a compaction or resharding, which any process can run (ADR 0075).
+"""Store tasks: one shard's part of a compaction or resharding, which any process can run (docs/design/checkpoints.md#tasks).
 
 A task is safe to run twice, concurrently, or after its coordinator was replaced. It reads immutable files and
 atomically writes a base snapshot or merged blocks, under names that are never reused. It needs no lease,

@@ -1,4 +1,4 @@
-"""Keep the tables of a shard within a memory limit (ADR 0130)."""
+"""Keep the tables of a shard within a memory limit (docs/design/tables.md#memory-limit)."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ _PIECE_WORDS = 1 << 20
 
 
 class Sealing:
-    """The state for copying out one sync epoch's changed rows while the next epoch runs (ADR 0013).
+    """The state for copying out one sync epoch's changed rows while the next epoch runs (docs/design/checkpoints.md#blocks).
 
     See Table.begin_seal(), Table.gather() and Table.finish_seal().
     """

@@ -1,4 +1,4 @@
-"""The shared-memory layout of a serving table that many processes read (docs/adr/0036).
+"""The shared-memory layout of a serving table that many processes read (docs/design/replicas.md#rows).
 
 A row has `stride` 32-bit words: feature ID (2 words) | last_seen_s, if rows expire | encoded weights. A row
 is written to an unused storage slot, and is immutable while an index entry references it.

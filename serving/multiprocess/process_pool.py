@@ -1,7 +1,7 @@
 """A multi-process Predict server: this process updates the embeddings, and its children serve one port.
 
 All processes map the same memory, so the embeddings are stored once. A child that dies or hangs is replaced.
-If this process dies, the children keep serving until a new replica takes over (docs/adr/0055).
+If this process dies, the children keep serving until a new replica takes over (docs/design/replicas.md#processes).
 """
 
 from __future__ import annotations

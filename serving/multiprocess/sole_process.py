@@ -1,4 +1,4 @@
-"""A Predict server in one child process, so that training never holds the server's GIL (docs/adr/0104)."""
+"""A Predict server in one child process, so that training never holds the server's GIL (docs/design/replicas.md#processes)."""
 
 from __future__ import annotations
 

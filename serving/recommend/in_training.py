@@ -1,4 +1,4 @@
-"""Compute what Recommend would return for training examples, from the shards' weights (ADR 0094)."""
+"""Compute what Recommend would return for training examples, from the shards' weights (docs/design/retrieval.md#metrics)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Convert JSON predict requests to protobuf messages, with packed columns where possible (docs/adr/0063)."""
+"""Convert JSON predict requests to protobuf messages, with packed columns where possible (docs/design/rpc.md#http)."""
 
 from __future__ import annotations
 

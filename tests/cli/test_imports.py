@@ -1,4 +1,4 @@
-"""Commands and Model import only the parts of Trilith that their job uses (ADR 0101)."""
+"""Commands and Model import only the parts of Trilith that their job uses (docs/design/library.md#start-up)."""
 
 import subprocess
 import sys

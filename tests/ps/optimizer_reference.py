@@ -139,7 +139,7 @@ def embedding_rate(spec, initial, variance):
 
 
 def embedding_variance(spec, initial, before, lowered, alignment, count=1):
-    """Return an embedding's variance after a step that lowered it (ADR 0121)."""
+    """Return an embedding's variance after a step that lowered it (docs/design/optimizers.md#drift)."""
     floor = spec.variance_floor * initial
     if before >= 4 * floor:
         return lowered if lowered >= 4 * floor else min(lowered, 2.5 * floor)

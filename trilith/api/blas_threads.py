@@ -1,4 +1,4 @@
-"""Limit numpy's matrix products to one thread, as the trilith command does (ADR 0011)."""
+"""Limit numpy's matrix products to one thread, as the trilith command does (docs/design/parallel-training.md#determinism)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Infer the features of a Model by the rules of `trilith init`, and check them against later data (ADR 0108)."""
+"""Infer the features of a Model by the rules of `trilith init`, and check them against later data (docs/design/library.md#inference)."""
 
 from __future__ import annotations
 

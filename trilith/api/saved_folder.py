@@ -1,4 +1,4 @@
-"""The folder that Model.save() writes. It replaces and deletes only its own files (ADR 0115).
+"""The folder that Model.save() writes. It replaces and deletes only its own files (docs/design/library.md#model).
 
 job.yaml     a job that resumes the model
 store/       its checkpoint store

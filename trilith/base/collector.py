@@ -1,4 +1,4 @@
-"""Keep Python's garbage collector from slowing down a command's imports and its exit (ADR 0101)."""
+"""Keep Python's garbage collector from slowing down a command's imports and its exit (docs/design/library.md#start-up)."""
 
 from __future__ import annotations
 

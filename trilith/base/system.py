@@ -1,4 +1,4 @@
-"""The system calls that differ between platforms, each with its fallback (ADR 0113)."""
+"""The system calls that differ between platforms, each with its fallback (docs/design/library.md#packages)."""
 
 from __future__ import annotations
 

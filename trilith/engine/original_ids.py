@@ -1,6 +1,6 @@
 """Remember the original values of a model's IDs, and list a feature's embeddings under those values.
 
-The values are kept beside the shards, so that they change neither the digest nor the replicas (ADR 0087).
+The values are kept beside the shards, so that they change neither the digest nor the replicas (docs/design/library.md#model).
 """
 
 from __future__ import annotations

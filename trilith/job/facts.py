@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 _WORD_BYTES = 4
-# The index of a table that trains per example has 4 rows in each line of 64 bytes (ADR 0102).
+# The index of a table that trains per example has 4 rows in each line of 64 bytes (docs/design/tables.md#row-cache).
 _SPARSE_INDEX_BYTES = 16
 
 

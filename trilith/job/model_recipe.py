@@ -1,4 +1,4 @@
-"""The model recipe: the decisions that turn a job file into a model, which every checkpoint stores (ADR 0116)."""
+"""The model recipe: the decisions that turn a job file into a model, which every checkpoint stores (docs/design/models.md#recipe)."""
 
 from __future__ import annotations
 

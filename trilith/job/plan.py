@@ -79,7 +79,7 @@ class Plan(JobConfig):
 
     open_source: Reopens the source with the columns of other examples.
     data_notes: Returns warnings about a source's first records.
-    parses_ids: Whether the source may leave out the strings of IDs (ADR 0138).
+    parses_ids: Whether the source may leave out the strings of IDs (docs/design/sources.md#values).
     """
 
     source: Source

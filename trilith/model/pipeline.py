@@ -1,4 +1,4 @@
-"""A job's whole model, as training, serving, explanations and the ONNX export run it (ADR 0117).
+"""A job's whole model, as training, serving, explanations and the ONNX export run it (docs/design/models.md#pipeline).
 
 numeric inputs -> input stages -> core -> base rate -> offset stages -> output stages -> logits
 """

@@ -1,4 +1,4 @@
-"""Accumulate a table's gradients, and apply them when a PyTorch optimizer steps (ADR 0088)."""
+"""Accumulate a table's gradients, and apply them when a PyTorch optimizer steps (docs/design/library.md#embeddings)."""
 
 from __future__ import annotations
 

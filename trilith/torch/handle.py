@@ -1,4 +1,4 @@
-"""The parameter that represents a table. Operations on it act on the table, or are rejected (ADR 0088)."""
+"""The parameter that represents a table. Operations on it act on the table, or are rejected (docs/design/library.md#embeddings)."""
 
 import re
 import warnings

@@ -1,4 +1,4 @@
-"""Read and update a table with row hints, which save an SGD step its second hash lookup (ADR 0088)."""
+"""Read and update a table with row hints, which save an SGD step its second hash lookup (docs/design/library.md#embeddings)."""
 
 from __future__ import annotations
 

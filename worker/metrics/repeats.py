@@ -1,4 +1,4 @@
-"""Detect copies of rows from the counts of a uniform sample of the distinct rows (ADR 0110)."""
+"""Detect copies of rows from the counts of a uniform sample of the distinct rows (docs/design/models.md#metrics)."""
 
 from collections.abc import Sequence
 from typing import Self

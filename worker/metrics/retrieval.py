@@ -1,4 +1,4 @@
-"""Progressive top-k metrics over all items: hit rate, NDCG and coverage (ADR 0094)."""
+"""Progressive top-k metrics over all items: hit rate, NDCG and coverage (docs/design/retrieval.md#metrics)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compare a model with the running base rate, which predicts from earlier labels alone (ADR 0110)."""
+"""Compare a model with the running base rate, which predicts from earlier labels alone (docs/design/models.md#metrics)."""
 
 import math
 from typing import NamedTuple, Self

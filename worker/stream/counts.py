@@ -1,4 +1,4 @@
-"""Train on rows whose weights are counts as on that many examples, by interleaving repeats (ADR 0109)."""
+"""Train on rows whose weights are counts as on that many examples, by interleaving repeats (docs/design/models.md#weights)."""
 
 from __future__ import annotations
 

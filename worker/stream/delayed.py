@@ -1,4 +1,4 @@
-"""Read a log as it would have arrived: each record once when it is shown, and again with its label (ADR 0096).
+"""Read a log as it would have arrived: each record once when it is shown, and again with its label (docs/design/joiner.md#replay).
 
 The second copies of a partition's records form a partition of their own. The usual merge by time, alignment
 and stream offsets then apply to both.

@@ -1,4 +1,4 @@
-"""Detect duplicate events with a state table of seen events (ADR 0057).
+"""Detect duplicate events with a state table of seen events (docs/design/state.md#duplicates).
 
 A row has three integers, each exact as a float32: a nonzero 24-bit hash of the event's position in the
 stream, and the two 16-bit halves of its time in seconds.

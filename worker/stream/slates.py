@@ -1,4 +1,4 @@
-"""Group a stream's records into slates, and find the batch boundaries that split no slate (ADR 0077)."""
+"""Group a stream's records into slates, and find the batch boundaries that split no slate (docs/design/sources.md#slates)."""
 
 from __future__ import annotations
 

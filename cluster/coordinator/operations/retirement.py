@@ -1,4 +1,4 @@
-"""Move the offsets of deleted input files from the shards to the store, and back if they return (ADR 0129)."""
+"""Move the offsets of deleted input files from the shards to the store, and back if they return (docs/design/checkpoints.md#retention)."""
 
 from __future__ import annotations
 

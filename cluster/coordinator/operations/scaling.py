@@ -1,4 +1,4 @@
-"""Change a running job's numbers of workers and replicas (ADR 0126)."""
+"""Change a running job's numbers of workers and replicas (docs/design/control-plane.md#scaling)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Serve another process's checkpoints while waiting to take over its training (docs/adr/0064).
+"""Serve another process's checkpoints while waiting to take over its training (docs/design/control-plane.md#handover).
 
 Once this process holds the checkpoint store lock, its servers keep running and get updates from its shards.
 """

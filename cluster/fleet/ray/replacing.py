@@ -1,4 +1,4 @@
-"""Prepare to replace a running job while its replicas keep serving (docs/adr/0066)."""
+"""Prepare to replace a running job while its replicas keep serving (docs/design/control-plane.md#handover)."""
 
 from __future__ import annotations
 

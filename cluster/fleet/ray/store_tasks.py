@@ -1,4 +1,4 @@
-"""Run compaction and resharding as parallel Ray tasks near their shards, with retries (ADR 0075)."""
+"""Run compaction and resharding as parallel Ray tasks near their shards, with retries (docs/design/checkpoints.md#tasks)."""
 
 from __future__ import annotations
 

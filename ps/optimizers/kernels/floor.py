@@ -1,4 +1,4 @@
-"""The kernel of model.floor, which compares a model with the running base rate (ADR 0123)."""
+"""The kernel of model.stages.floor, which compares a model with the running base rate (docs/design/optimizers.md#floor)."""
 
 import math
 

@@ -1,4 +1,4 @@
-"""A fixed-size quantile sketch with exact ties and exponential forgetting (ADR 0098).
+"""A fixed-size quantile sketch with exact ties and exponential forgetting (docs/design/models.md#inputs).
 
 A sketch is a sorted list of weighted points. An exact point stands for equal values. If the list is too long,
 light neighbors are replaced by their mean, as in a merging t-digest (Dunning and Ertl 2019). A mean is marked by

@@ -1,4 +1,4 @@
-"""The kernels of delay compensation (ps.delay). `grads` and `rows` are float32[n * width]."""
+"""The kernels of delay compensation (ps.shard.delay). `grads` and `rows` are float32[n * width]."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Kernels for per-example training on rows that are not all in one table (ADR 0119)."""
+"""Kernels for per-example training on rows that are not all in one table (docs/design/parallel-training.md#copies)."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ def merge_rows(
     mixed: U64,
     found: I64,
 ) -> None:
-    """Set each admitted row's weights and optimizer state to offset + retention * current (ADR 0119)."""
+    """Set each admitted row's weights and optimizer state to offset + retention * current (docs/design/parallel-training.md#copies)."""
     width, admitted = layout.width + layout.state_width, t.counters[ADMITTED]
     in_lanes = width // LANES * LANES
     for i in range(fids.shape[0]):

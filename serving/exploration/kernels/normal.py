@@ -87,7 +87,7 @@ def candidate_deviations(
     whole: F64,
     own: F64,
 ) -> None:
-    """Fill the zeroed `whole` and `own` as in exploration.uncertainty. See model.candidates for the layout.
+    """Fill the zeroed `whole` and `own` as in exploration.uncertainty. See model.features.candidates for the layout.
 
     gains: The gain of each field, minus 1.
     """

@@ -1,4 +1,4 @@
-"""All uses of numba's private API, and a check of that API (ADR 0101).
+"""All uses of numba's private API, and a check of that API (docs/design/library.md#start-up).
 
 They cache kernels, load them without their LLVM IR, and compile their helpers to IR only. Any numba release
 may break one of these. Trilith then logs a warning, and falls back to numba's public API for that part.

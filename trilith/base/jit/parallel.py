@@ -1,4 +1,4 @@
-"""Compile on all cores exactly the kernels that some independent tasks call (ADR 0101).
+"""Compile on all cores exactly the kernels that some independent tasks call (docs/design/library.md#start-up).
 
 numba compiles one kernel at a time per process. So a task that calls a kernel which is not cached waits for a
 child process to compile it into the cache, and another thread starts on the next task.

@@ -1,4 +1,4 @@
-"""Handle short calls directly in gRPC's accepting thread whenever it is idle (ADR 0068).
+"""Handle short calls directly in gRPC's accepting thread whenever it is idle (docs/design/rpc.md#intake).
 
 Handing a call to another thread and reacquiring the GIL costs a quarter of a small prediction. See lr_vs_bare
 in benchmarks.predict.

@@ -1,4 +1,4 @@
-"""Decode JSON request bodies in the forms that common serializers write by default (ADR 0080)."""
+"""Decode JSON request bodies in the forms that common serializers write by default (docs/design/rpc.md#http)."""
 
 from __future__ import annotations
 

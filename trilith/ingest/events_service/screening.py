@@ -1,4 +1,4 @@
-"""Validation of appended records, which finds those that the job could never train on (ADR 0080)."""
+"""Validation of appended records, which finds those that the job could never train on (docs/design/joiner.md#validation)."""
 
 from __future__ import annotations
 

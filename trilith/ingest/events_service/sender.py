@@ -37,7 +37,7 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
 # The maximum size of a request, unless it holds a single record.
 _MOST_BYTES = 4 << 20
 # A request costs milliseconds of CPU time on both sides, however few records it has. After sending single
-# records, the sender therefore gathers more for this long per record sent, up to a limit (ADR 0105).
+# records, the sender therefore gathers more for this long per record sent, up to a limit (docs/design/joiner.md#throughput).
 _GATHER_PER_RECORD_S, _LONGEST_GATHER_S = 0.02, 0.1
 
 

@@ -1,6 +1,6 @@
 """The join of a labeled log with itself: its records again, in the order in which their labels arrived.
 
-A record already holds its label, so no keys are matched. It only waits in the joiner's segments (ADR 0096).
+A record already holds its label, so no keys are matched. It only waits in the joiner's segments (docs/design/joiner.md#replay).
 """
 
 from __future__ import annotations

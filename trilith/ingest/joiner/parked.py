@@ -1,4 +1,4 @@
-"""The entries of a join table that do not fit into memory, in a temporary database (ADR 0131).
+"""The entries of a join table that do not fit into memory, in a temporary database (docs/design/joiner.md#long-windows).
 
 Due times are rounded down to ticks. One value holds the rows of one request and tick, and the database orders
 the values by tick. Memory holds a sorted 64-bit address for each value: the high bits of the request's hash,

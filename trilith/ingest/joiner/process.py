@@ -68,7 +68,7 @@ _TAKE_S = 0.05
 # With nothing to commit, the joiner waits this many times as long. A poll of any partition ends the wait.
 _IDLE_TAKES = 10
 # A join step costs milliseconds, however few records it has. Live records are therefore gathered until the
-# next commit, but no longer than this (ADR 0105).
+# next commit, but no longer than this (docs/design/joiner.md#throughput).
 _LONGEST_GATHER_S = 0.1
 # A warning is logged when its count first grows, and again whenever the count has doubled.
 _WARNINGS = {

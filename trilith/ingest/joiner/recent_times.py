@@ -1,4 +1,4 @@
-"""Outlier detection for event times, so that a wrong future time cannot advance the watermark (ADR 0078)."""
+"""Outlier detection for event times, so that a wrong future time cannot advance the watermark (docs/design/sources.md#clock-errors)."""
 
 from __future__ import annotations
 

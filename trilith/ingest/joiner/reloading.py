@@ -1,4 +1,4 @@
-"""The saved impressions that a restarted joiner has not loaded into its table yet (ADR 0131).
+"""The saved impressions that a restarted joiner has not loaded into its table yet (docs/design/joiner.md#long-windows).
 
 A restart only indexes them. Memory holds a sorted 64-bit address for each request: the high bits of its hash,
 then the index of its segment. Requests with equal high bits are loaded together, so a collision changes no result.

@@ -1,4 +1,4 @@
-"""Candidates that wait until the client reports which of them it showed (ADR 0107).
+"""Candidates that wait until the client reports which of them it showed (docs/design/joiner.md#impressions).
 
 A reported candidate leaves this stage as an ordinary impression, so the join policies need not know about it.
 """

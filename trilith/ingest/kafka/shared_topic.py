@@ -4,7 +4,7 @@ Joiner K of N owns the records whose key hashes to K modulo N. If N divides the 
 producers set this key, those records are in partitions K, K + N, and so on, and the joiner reads only these
 partitions. A joiner that finds a record in the wrong partition starts to read all partitions, and signals the
 other joiners to do the same by committing an offset in a consumer group. Each record keeps its owner, so no
-record is lost or joined twice (ADR 0073).
+record is lost or joined twice (docs/design/joiner.md#throughput).
 """
 
 from __future__ import annotations

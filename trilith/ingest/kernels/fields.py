@@ -1,4 +1,4 @@
-"""Kernels that find the fields of delimited text, and convert them to identities (ADR 0138)."""
+"""Kernels that find the fields of delimited text, and convert them to identities (docs/design/sources.md#values)."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Read the ID columns of plain delimited text as integers, without building strings first (ADR 0138)."""
+"""Read the ID columns of plain delimited text as integers, without building strings first (docs/design/sources.md#values)."""
 
 from __future__ import annotations
 

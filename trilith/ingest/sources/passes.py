@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 # The partition names of later passes. See name_in_pass().
 _LATER = re.compile(r"(.*)#([1-9][0-9]*|labels)", re.DOTALL)
-# The pass that reads each record again when its label arrives. It runs beside the first (ADR 0096).
+# The pass that reads each record again when its label arrives. It runs beside the first (docs/design/joiner.md#replay).
 LABELS = -1
 
 

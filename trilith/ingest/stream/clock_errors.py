@@ -1,4 +1,4 @@
-"""Detection of records whose event time is wrong because the sender's clock was ahead (ADR 0078).
+"""Detection of records whose event time is wrong because the sender's clock was ahead (docs/design/sources.md#clock-errors).
 
 A clock error is a short run of records whose times jump forward, after which the times return to normal. If
 later records continue from the new time, the jump is treated as a real gap.

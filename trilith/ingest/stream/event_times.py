@@ -1,4 +1,4 @@
-"""Reading a partition's event times, and replacing implausible ones (ADR 0078).
+"""Reading a partition's event times, and replacing implausible ones (docs/design/sources.md#clock-errors).
 
 A single time in the future would expire embeddings and empty every time window. Each time is therefore
 compared with its neighbors in the partition, which gives the same result when the stream is reread.

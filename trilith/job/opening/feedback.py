@@ -1,4 +1,4 @@
-"""Check that feedback reaches training, and derive validation rules for a job's incoming events (ADR 0080)."""
+"""Check that feedback reaches training, and derive validation rules for a job's incoming events (docs/design/joiner.md#validation)."""
 
 from __future__ import annotations
 

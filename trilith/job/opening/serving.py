@@ -1,4 +1,4 @@
-"""Decide whether a single-process job answers requests in a child process or in threads (docs/adr/0104)."""
+"""Decide whether a single-process job answers requests in a child process or in threads (docs/design/replicas.md#processes)."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import PreparedBatch
 
 _US = 1_000_000
-# The size in a batch of an offset that a Kafka message reserves but does not use (ADR 0103). With active_workers: all
+# The size in a batch of an offset that a Kafka message reserves but does not use (docs/design/sources.md#merging). With active_workers: all
 # it is larger, because batches must start small, and the shards count offsets to tell how young a model is.
 _PADDING, _PADDING_IF_DIVIDED = 1 / 256, 1 / 4
 
@@ -110,7 +110,7 @@ def iter_passes(
     resume_source(plan.source, positions_in_all_passes(at, plan.train.passes), None)
     if plan.train.delay is None:
         _check_no_waiting_labels(plan, partitions, at)
-    # Held-out records (ADR 0122) come last, so their reader waits for the other workers' extra passes.
+    # Held-out records (docs/design/sources.md#passes) come last, so their reader waits for the other workers' extra passes.
     is_held_out = any(at.get(name_in_pass(name, 1), 0) > at.get(name, 0) for name in partitions)
     for number in range(1 if stage == "live" else plan.train.passes):
         reader = _make_stream_reader(

@@ -120,7 +120,7 @@ class Defaults:
         return _EARLY_BIAS if was_fixed and has_base_rate else Decision(None)
 
     def uses_base_rate_floor(self, stored: ModelRecipe | None) -> Decision[bool]:
-        """Return whether predictions shrink toward the base rate while the model loses to it (ADR 0123)."""
+        """Return whether predictions shrink toward the base rate while the model loses to it (docs/design/optimizers.md#floor)."""
         settings, key = self.job.settings, "train.floor"
         if self._model_options.adds_evidence or not (
             self._model_options.predicts and self.loss.logistic_labels

@@ -1,4 +1,4 @@
-"""Decide whether a stacked regression learns the weights of a job's statistics (ADR 0097)."""
+"""Decide whether a stacked regression learns the weights of a job's statistics (docs/design/optimizers.md#stacking)."""
 
 from __future__ import annotations
 

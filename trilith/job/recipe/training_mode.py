@@ -43,7 +43,7 @@ _RECOMMENDER_EVENTS = 256
 _BANDIT_EXAMPLES = 256
 # Each example changes an older model less. So the batches of layers double after 2**10 batches, up to 2**12 examples.
 _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
-# For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (ADR 0102).
+# For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (docs/design/tables.md#row-cache).
 _OF_EXAMPLES = BatchSizeGrowth(16, 2)
 _LOCAL_ONLY = "per-example updates need one local shard"
 

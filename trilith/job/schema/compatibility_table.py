@@ -1,4 +1,4 @@
-"""The combinations of settings and uses that are rejected or warned about (ADR 0118).
+"""The combinations of settings and uses that are rejected or warned about (docs/design/models.md#recipe).
 
 Each table has the form {condition: {settings: "reason; remedy"}}. The default remedy is to leave the key out.
 A condition joins terms with " and ". Terms that are joined with ", " are alternatives. A term is one of:

@@ -25,7 +25,7 @@ class TrainSection:
     padded: tuple[str, ...] = ()
     # False for the exactness probe, which only counts: it needs no delay compensation and has no real loss.
     predicts: bool = False
-    # Whether shards correct stale gradients (ADR 0070).
+    # Whether shards correct stale gradients (docs/design/parallel-training.md#delay).
     compensates: bool = False
     # How to recognize duplicate events. None means that the stream has no duplicates.
     unique: UniqueEvents | None = None

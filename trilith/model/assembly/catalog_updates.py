@@ -1,4 +1,4 @@
-"""Recognize catalog updates: records that describe an ID's attributes and are no examples (ADR 0093)."""
+"""Recognize catalog updates: records that describe an ID's attributes and are no examples (docs/design/retrieval.md#catalog)."""
 
 from __future__ import annotations
 

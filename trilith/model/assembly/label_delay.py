@@ -1,4 +1,4 @@
-"""When the label of a logged example became known (ADR 0096)."""
+"""When the label of a logged example became known (docs/design/joiner.md#replay)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bandit's model: logit = a sum of weights + the context vector times a sum of heads (ADR 0106).
+"""The bandit's model: logit = a sum of weights + the context vector times a sum of heads (docs/design/retrieval.md#bandit).
 
 Rows hold sums of evidence. The "gradients" are the negated changes of those sums, which shards apply by SGD at
 rate 1. A batch is filtered one example at a time inside the worker, so the number of shards does not matter.

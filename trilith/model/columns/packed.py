@@ -1,4 +1,4 @@
-"""The packed column, in which an impression carries all statistics that it was served with (ADR 0100).
+"""The packed column, in which an impression carries all statistics that it was served with (docs/design/joiner.md#impressions).
 
 Each value holds one little-endian float32 per statistic. The column's name lists the statistics, because a
 name is the only description that every stage preserves, and that keeps two layouts from being concatenated.

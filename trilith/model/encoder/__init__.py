@@ -1,4 +1,4 @@
-"""Locate, load and run the sentence encoders of text features (ADR 0082).
+"""Locate, load and run the sentence encoders of text features (docs/design/models.md#pytorch).
 
 Interface: `files.EncoderSpec`, `files.locate_encoder_files` and `text_encoder.TextEncoder`.
 """

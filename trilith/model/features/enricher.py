@@ -1,4 +1,4 @@
-"""Enrichers fill in stateful features, such as histories and counts, in training and serving (ADR 0085)."""
+"""Enrichers fill in stateful features, such as histories and counts, in training and serving (docs/design/state.md#merge-rules)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pair counts: the labels that each value of a feature, or of a pair of features, has had so far (ADR 0120)."""
+"""Pair counts: the labels that each value of a feature, or of a pair of features, has had so far (docs/design/state.md#pair-counts)."""
 
 from __future__ import annotations
 

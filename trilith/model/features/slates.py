@@ -1,4 +1,4 @@
-"""Group examples into slates, the items that one user was shown at once (ADR 0077).
+"""Group examples into slates, the items that one user was shown at once (docs/design/sources.md#slates).
 
 A slate is one record with item lists, a click with its sampled negatives, or all records with the same value
 in the job's slate column. The records of a slate need not be adjacent.

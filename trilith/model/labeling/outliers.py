@@ -1,4 +1,4 @@
-"""Limit numeric labels that lie far outside all others, so that no single label can damage a model (ADR 0133).
+"""Limit numeric labels that lie far outside all others, so that no single label can damage a model (docs/design/models.md#labels).
 
 A dense variable keeps the smallest and the largest recent labels. Their order statistics give a range that holds
 nearly all labels, whatever their unit, offset or skew.

@@ -1,4 +1,4 @@
-"""Sample weights, read from a column, told apart from counts, and scaled to a stable unit (ADR 0109)."""
+"""Sample weights, read from a column, told apart from counts, and scaled to a stable unit (docs/design/models.md#weights)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Convert numeric labels to the shares of a positive that pair counts add up (ADR 0133)."""
+"""Convert numeric labels to the shares of a positive that pair counts add up (docs/design/state.md#pair-counts)."""
 
 from __future__ import annotations
 

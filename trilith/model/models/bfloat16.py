@@ -1,4 +1,4 @@
-"""Matrix products in bfloat16 for training, and the choice of the CPUs that use them (ADR 0137)."""
+"""Matrix products in bfloat16 for training, and the choice of the CPUs that use them (docs/design/models.md#bfloat16)."""
 
 from __future__ import annotations
 

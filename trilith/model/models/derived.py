@@ -1,7 +1,7 @@
 """Derived fields, whose embedding is computed per example by attention or by projecting a vector.
 
 The wrapped model sees a derived field as an ordinary single-ID field in a separate table. Models therefore
-need no code for attention or projections (ADR 0060).
+need no code for attention or projections (docs/design/models.md#layers).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Run a PyTorch module as a model. Its parameters and buffers become dense variables (ADR 0061)."""
+"""Run a PyTorch module as a model. Its parameters and buffers become dense variables (docs/design/models.md#pytorch)."""
 
 from __future__ import annotations
 

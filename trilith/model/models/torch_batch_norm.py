@@ -1,4 +1,4 @@
-"""Batch normalization for streams, where a batch can be one example or one user's slate (ADR 0082)."""
+"""Batch normalization for streams, where a batch can be one example or one user's slate (docs/design/models.md#pytorch)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Check a PyTorch module on the kinds of batch that a stream produces, before the job starts (ADR 0082)."""
+"""Check a PyTorch module on the kinds of batch that a stream produces, before the job starts (docs/design/models.md#pytorch)."""
 
 from __future__ import annotations
 

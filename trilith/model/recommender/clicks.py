@@ -1,4 +1,4 @@
-"""A feed's click model: a fixed formula over the sources' inputs, which a stacked regression corrects (ADR 0132).
+"""A feed's click model: a fixed formula over the sources' inputs, which a stacked regression corrects (docs/design/retrieval.md#feed).
 
 The formula ranks until there are impressions. Servers log the inputs of the items that they show, and the
 regression (ps.optimizers.stacking) trains on them.

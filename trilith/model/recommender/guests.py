@@ -1,4 +1,4 @@
-"""Log events under a guest's anonymous ID, and move them to the user at login (ADR 0095)."""
+"""Log events under a guest's anonymous ID, and move them to the user at login (docs/design/retrieval.md#cold-start)."""
 
 from __future__ import annotations
 

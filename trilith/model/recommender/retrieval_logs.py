@@ -1,4 +1,4 @@
-"""State that only top-k retrieval reads: the items that users have had, and the items' popularity (ADR 0093).
+"""State that only top-k retrieval reads: the items that users have had, and the items' popularity (docs/design/retrieval.md#catalog).
 
 The model never reads these tables, so digests leave them out.
 """

@@ -1,4 +1,4 @@
-"""The floor, which shrinks logits toward the running base rate while a model is losing to it (ADR 0123)."""
+"""The floor, which shrinks logits toward the running base rate while a model is losing to it (docs/design/optimizers.md#floor)."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

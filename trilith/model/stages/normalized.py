@@ -3,7 +3,7 @@
 Both are dense variables updated by the same pushes as the weights, so checkpoints and replicas include them.
 A numeric input is quantile-normalized to a normal score. For normal data, this equals the usual z-score, and
 for log-normal data, the z-score of the logarithm. Scores are always bounded, so units, outliers, IDs and
-timestamps do no harm. A regression needs linear inputs, so it gets bounded z-scores (ADR 0109).
+timestamps do no harm. A regression needs linear inputs, so it gets bounded z-scores (docs/design/models.md#inputs).
 """
 
 from __future__ import annotations

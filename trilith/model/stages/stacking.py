@@ -1,4 +1,4 @@
-"""Stacking: a regression on the statistics corrects the logit of the job's model (ADR 0097).
+"""Stacking: a regression on the statistics corrects the logit of the job's model (docs/design/optimizers.md#stacking).
 
 Statistics are many and strongly correlated, so gradient steps learn their weights slowly and noisily. The
 regression (ps.optimizers.stacking) knows their covariance. The model beneath it trains on its own errors, and

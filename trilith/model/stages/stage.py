@@ -1,4 +1,4 @@
-"""The three kinds of stages that a pipeline runs around a model's core (ADR 0117)."""
+"""The three kinds of stages that a pipeline runs around a model's core (docs/design/models.md#pipeline)."""
 
 from __future__ import annotations
 

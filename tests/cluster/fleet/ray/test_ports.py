@@ -23,7 +23,11 @@ def test_a_restore_is_awaited_until_it_makes_no_progress(monkeypatch):
 
 
 def fleet_of(monkeypatch, workers=1):
-    for name, result in {"load_process_counts": None, "replica_groups": {}, "job_groups": []}.items():
+    for name, result in {
+        "load_process_counts": None,
+        "replica_groups": {},
+        "job_groups": [],
+    }.items():
         monkeypatch.setattr(ray_fleet, name, Mock(return_value=result))
     for name in ("_reserve", "_wait_until_ready"):
         monkeypatch.setattr(ray_fleet.RayFleet, name, Mock())

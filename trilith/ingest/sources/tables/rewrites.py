@@ -1,4 +1,4 @@
-"""Detection of already trained rows in table files that were rewritten, as by compaction (ADR 0083)."""
+"""Detection of already trained rows in table files that were rewritten, as by compaction (docs/design/sources.md#lakehouse)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Assumed density filtering of a logistic regression whose Gaussian posterior is block-diagonal (ADR 0106).
+"""Assumed density filtering of a logistic regression whose Gaussian posterior is block-diagonal (docs/design/retrieval.md#bandit).
 
 A block is a single weight, or a head with d weights. Rows hold only evidence, without the prior:
 

@@ -1,4 +1,4 @@
-"""Matrix products that round their float32 operands to bfloat16 and sum in float32 (ADR 0137).
+"""Matrix products that round their float32 operands to bfloat16 and sum in float32 (docs/design/models.md#bfloat16).
 
 All arrays are flat and contiguous, whatever their documented shape. A word of the scratch arrays `left` and
 `panels` pairs two values that lie half of the summed axis apart, so that packing reads memory in order. A panel

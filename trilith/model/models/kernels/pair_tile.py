@@ -1,4 +1,4 @@
-"""Intrinsics that pack pairs of bfloat16 values, and compute one tile of a matrix product from them (ADR 0137).
+"""Intrinsics that pack pairs of bfloat16 values, and compute one tile of a matrix product from them (docs/design/models.md#bfloat16).
 
 The tile exists twice in a kernel, whatever the kernel's target CPU. One form uses the AVX-512 instruction
 VDPBF16PS, and the other emulates that instruction exactly.
