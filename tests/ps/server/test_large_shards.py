@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from tests.ps.server.servers import push, wait_for_catch_up
-from tests.ps.server.test_going_back import roll_back, train_leader
+from tests.ps.server.test_shard_rollback import roll_back, train_leader
 from tests.ps.shards import SPEC
 from tests.ps.store.models import Job, specs
 from trilith.base.errors import CorruptFileError, SpecError
