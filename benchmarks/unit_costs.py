@@ -179,7 +179,7 @@ class _Training:
             else:
                 arrays = [*result.rows.values(), *result.dense.values()]
             self.counts[0] += sum(array.nbytes for array in arrays)
-            if name == "pull_request":
+            if name == "encode_pull_request":
                 self.counts[1] += sum(map(len, args[0].values()))
             return result
 
@@ -217,7 +217,7 @@ def _train(
         on_batch=training.on_batch,
     )
     with ExitStack() as stack:
-        for name in ("pull_request", "read_pulled_response", "push_request"):
+        for name in ("encode_pull_request", "decode_pull_response", "encode_push_request"):
             stack.enter_context(training.counting(name))
         worker.run(training.stop)
     if len(training.samples) <= 1:

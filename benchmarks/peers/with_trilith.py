@@ -23,14 +23,15 @@ def main() -> None:
 
     job, marks = Path(sys.argv[1]), [(0, 0.0)]
     result = job.with_suffix(".result.json")
-    account: Any = Ledger.record_outcome
+    name = "record_outcome" if hasattr(Ledger, "record_outcome") else "account"  # its earlier name
+    record: Any = getattr(Ledger, name)
 
     def marking(*arguments: Any) -> Any:
-        examples = account(*arguments)
+        examples = record(*arguments)
         marks.append((marks[-1][0] + examples, time.process_time()))
         return examples
 
-    setattr(Ledger, "record_outcome", marking)  # noqa: B010  # mypy rejects assigning to a method
+    setattr(Ledger, name, marking)
     sys.argv = ["trilith", "train", str(job), "--quiet", "--no-report", "--json", str(result)]
     try:
         cli.main()

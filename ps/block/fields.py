@@ -88,8 +88,8 @@ class FieldReader:
         """Read a list of lists, each of which must have `length` fields unless that is None."""
         return (
             FieldReader(self._name, entry, what, length)
-            for entry in self.read_nested(what)._remaining
-        )  # noqa: SLF001
+            for entry in self.read_nested(what)._remaining  # noqa: SLF001
+        )
 
     def read_named(self, what: str, length: int | None) -> Iterator[tuple[str, FieldReader]]:
         """Yield (name, entry) for a list of entries that each start with a name. Names must strictly ascend."""

@@ -34,7 +34,7 @@ def limit(spare_mib):
 def commit(sequence, examples):
     opened.commit(store.JoinState(sequence=sequence), store.Changes(), examples, newest=0, full=(), oldest_us=0)
 
-store._encoded, too_large = bytes, bytes(65 << 20)
+store._serialize_rows, too_large = bytes, bytes(65 << 20)
 limit(100)
 opened = store.JoinStore(Path(sys.argv[1]))
 print(opened.state().sequence)
