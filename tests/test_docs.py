@@ -30,7 +30,11 @@ PAGES = sorted(
     for pattern in ("*.md", "docs/**/*.md", "examples/*.md")
     for page in ROOT.glob(pattern)
 )
-_PATH = re.compile(r"`((?:trilith|ps|worker|serving|cluster|proto|scripts|docs)/[\w/.]*)`")
+_FOLDERS = "trilith|ps|worker|serving|cluster|proto|tests|scripts|benchmarks|experiments|examples"
+_PATH = re.compile(rf"`((?:{_FOLDERS}|docs|\.ci)/[\w/.@*-]*)`")
+# A partition of the stream "examples", and the Go packages of generated clients.
+_NOT_A_PATH = re.compile(r"examples/\d+|trilith/\w+/v1")
+_CITATION = re.compile(r"(?<![\w/-])(?:\.\./)*(docs/[\w/-]+\.md)(?:#([\w-]+))?")
 FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\((?!https?:)([^)\s#]*)#?([^)\s]*)\)")
 _HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
@@ -159,25 +163,62 @@ def test_every_documented_job_file_key_exists(page: Path) -> None:
             assert unknown_keys(part, schema, schema["$defs"]) == set()
 
 
-def test_every_path_in_the_architecture_doc_exists() -> None:
-    named = sorted(set(_PATH.findall(text_of(Path("docs/architecture.md")))))
-    assert named
-    assert [path for path in named if not (ROOT / path).exists()] == []
+@pytest.mark.parametrize("page", PAGES, ids=str)
+def test_every_repository_path_exists(page: Path) -> None:
+    missing = [
+        path
+        for path in _PATH.findall(FENCE.sub("", text_of(page)))
+        if not _NOT_A_PATH.fullmatch(path)
+        and not any(ROOT.glob(path))
+        and not (path.endswith(".proto") and (ROOT / "proto" / path).exists())
+    ]
+    assert missing == []
+
+
+def source_files() -> Iterator[Path]:
+    """Yield the text files of the repository that are neither pages nor data of earlier releases."""
+    yield from (Path(name) for name in ("Makefile", "pyproject.toml", ".ci/run"))
+    suffixes = {".py", ".proto", ".yaml", ".env", ".sh", ".service", ".ipynb", ".js", ".html"}
+    for folder in _FOLDERS.split("|"):
+        for file in (ROOT / folder).rglob("*"):
+            path = file.relative_to(ROOT)
+            is_text = file.suffix in suffixes or file.name == "Containerfile"
+            if is_text and not path.is_relative_to("tests/released"):
+                yield path
+
+
+def test_every_page_and_anchor_that_the_source_cites_exists() -> None:
+    cited = {found: file for file in source_files() for found in _CITATION.findall(text_of(file))}
+    assert any(page.startswith("docs/design/") and anchor for page, anchor in cited)
+    broken = [
+        f"{file}: {page}#{anchor}"
+        for (page, anchor), file in cited.items()
+        if Path(page).name not in ("api.md", "page.md")  # the site's own page, and a placeholder
+        and (Path(page) not in PAGES or (anchor and anchor not in anchors(Path(page))))
+    ]
+    assert broken == []
 
 
 def test_the_readme_lists_every_page_of_the_manual() -> None:
-    manual = {str(page) for page in PAGES if page.match("docs/*/*.md") and "adr" not in page.parts}
+    manual = {
+        str(page) for page in PAGES if page.match("docs/*/*.md") and "design" not in page.parts
+    }
     assert manual - {path for path, _ in _LINK.findall(text_of(Path("README.md")))} == set()
 
 
-def test_every_adr_is_in_the_index() -> None:
-    listed = re.findall(
-        r"^\| \[\d+\]\((.*?)\) \| (.*) \|$", text_of(Path("docs/adr/README.md")), re.MULTILINE
-    )
-    pages = [page for page in PAGES if page.match("docs/adr/0*.md")]
-    titles = [text_of(page).split("\n", 1)[0].partition(": ")[2] for page in pages]
-    assert listed == [(page.name, title) for page, title in zip(pages, titles, strict=True)]
+NOTES = [page for page in PAGES if page.match("docs/design/*.md") and page.name != "README.md"]
+
+
+def test_the_index_lists_every_design_note() -> None:
+    listed = {path for path, _ in _LINK.findall(text_of(Path("docs/design/README.md")))}
+    assert NOTES
+    assert {note.name for note in NOTES} - listed == set()
+
+
+@pytest.mark.parametrize("page", NOTES, ids=str)
+def test_a_design_note_is_short(page: Path) -> None:
+    assert len(text_of(page).split()) <= 1500
 
 
 def test_architecture_doc_is_short() -> None:
-    assert len(text_of(Path("docs/architecture.md")).splitlines()) <= 300
+    assert len(text_of(Path("docs/architecture.md")).split()) <= 1800
