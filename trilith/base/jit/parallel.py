@@ -141,7 +141,7 @@ class _CompilerProcess:
             _thread.compiler = outer
             if self._child is not None:
                 process, channel = self._child
-                channel.end()
+                channel.shutdown()
                 process.kill()
                 process.wait()
 
