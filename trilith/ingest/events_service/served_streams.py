@@ -70,7 +70,7 @@ class ServedStreams:
             for chunk in chunks:
                 if chunk.skipped:
                     yield pb.ReadResponse(offset=chunk.span.begin, lost=chunk.skipped)
-                elif not chunk.is_quiet:
+                elif not chunk.is_idle_marker:
                     offset = chunk.span.begin
                     for part in split_batch(chunk.columns, _MOST_BYTES):
                         yield pb.ReadResponse(offset=offset, arrow=serialize(part))
@@ -79,7 +79,7 @@ class ServedStreams:
                     yield pb.ReadResponse(offset=chunk.span.end)
                 else:
                     source.wait(_POLL_S)
-                is_reported = chunk.is_quiet
+                is_reported = chunk.is_idle_marker
                 if is_over():
                     return
 

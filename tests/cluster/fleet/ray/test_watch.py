@@ -42,7 +42,7 @@ class SilentAtFirst:
             threading.Event().wait()
         return Greeting(str(os.getpid()))
 
-    def wait_stopped(self) -> None:
+    def stay(self) -> None:
         threading.Event().wait()
 
 
