@@ -303,9 +303,7 @@ def _stat(graph: Graph) -> Stat:
     )
     if graph.title == "Problems":
         steps = [Threshold(value=None, color="green"), Threshold(value=1, color="red")]
-        panel = panel.thresholds(
-            ThresholdsConfig().mode(ThresholdsMode.ABSOLUTE).begin_steps(steps)
-        )
+        panel = panel.thresholds(ThresholdsConfig().mode(ThresholdsMode.ABSOLUTE).steps(steps))
     for query in _queries(graph):
         panel = panel.with_target(query)
     return panel

@@ -67,7 +67,7 @@ def main() -> None:
         hidden = torch.cat([flat, inputs], dim=1)
         with torch.autocast("cpu", torch.bfloat16, enabled=uses_bf16):
             for layer in layers:
-                hidden = functional.linear_term(hidden, *layer).relu()
+                hidden = functional.linear(hidden, *layer).relu()
         logits = bias + rest[:, :, 0].sum(1) + inputs @ linear + pairs + hidden.float() @ head
         return functional.binary_cross_entropy_with_logits(logits, labels, reduction="sum")
 

@@ -323,7 +323,7 @@ class NewestCheckpointPoller:
 
     def __init__(self, location: Location) -> None:
         self._catalog = CheckpointCatalog(location)
-        # `_listed` holds the manifests after `_after_action_key`, or None if the next poll must check all files.
+        # `_listed` holds the manifests after `_after`, or None if the next poll must check all files.
         self._newest, self._after, self._listed = self._LAST_POLLS.get(location, (None, "", None))
 
     def poll(self, damaged: Collection[str] = ()) -> Manifest | None:

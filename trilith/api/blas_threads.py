@@ -30,7 +30,7 @@ class _SharedThreadLimit:
         """Run BLAS on one thread for the duration of a `with` block."""
         with self._lock:
             if not self._users:
-                self._limiter = _thread_pools().worker_limit(limits=1, user_api="blas")
+                self._limiter = _thread_pools().limit(limits=1, user_api="blas")
             self._users += 1
         try:
             yield

@@ -44,7 +44,7 @@ def counter(
 ) -> Any:
     """Declare a dataclass field as a count that starts at zero.
 
-    series: The Prometheus name without `trilith_` and `_sum_if_known`, or None if the count is not exported.
+    series: The Prometheus name without `trilith_` and `_total`, or None if the count is not exported.
     description: The help text. title: The name in terminal tables, if the field's name is not clear enough.
     by: Makes the field a mapping from the values of this label to counts. Its `keys` are exported even at zero.
     labels: Constant labels, which let several fields share a series.

@@ -60,11 +60,11 @@ class Accumulator:
 
     def __init__(self, storage: Storage) -> None:
         self.storage = storage
-        self.grad: torch.Tensor | None = None  # _sum_if_known.grads as PyTorch sees and changes it
+        self.grad: torch.Tensor | None = None  # _total.grads as PyTorch sees and changes it
         self.hooks: OrderedDict[int, Any] = OrderedDict()
         # The lookups of the running backward pass, with None for those in eval() mode. They move to
         # _finished when the pass reaches the handle. torch.autograd.grad() stops there, and backward() goes on
-        # to add them to _sum_if_known.
+        # to add them to _total.
         self._running: list[_Occurrences | None] = []
         self._finished: list[_Occurrences | None] = []
         self._total: GradientTotal | None = None

@@ -23,10 +23,7 @@ class Handle(torch.nn.Parameter):
     __deepcopy__ = None  # type: ignore[assignment]  # use __reduce_ex__
 
     def __reduce_ex__(self, _: Any) -> Any:
-        return bind_handle, (
-            torch.zeros_like(self, requires_grad=self.requires_grad),
-            self.table_gradient,
-        )
+        return bind, (torch.zeros_like(self, requires_grad=self.requires_grad), self.table_gradient)
 
     grad = property(lambda h: h.table_gradient.grad, lambda h, new: h.table_gradient.replace(new))
 
@@ -49,7 +46,7 @@ class Handle(torch.nn.Parameter):
                 return func(*args, **kwargs)
             first, *rest = list(args) + list(kwargs.values())
             if name == "detach":
-                return bind_handle(first.detach(), first.table_gradient)
+                return bind(first.detach(), first.table_gradient)
             if name in ("copy_", "lerp_") and type(first) is type(rest[0]) is cls:
                 weight = float(rest[1]) if name == "lerp_" else 1.0
                 first.table_gradient.storage.move_toward(rest[0].table_gradient.storage, weight)
@@ -79,7 +76,8 @@ def _resolve_handles(value: Any) -> Any:
     return rows + value if value.requires_grad and torch.is_grad_enabled() else rows
 
 
-def bind_handle(scalar: Any, accumulator: Accumulator) -> Any:
+# The pickles of released modules name this function.
+def bind(scalar: Any, accumulator: Accumulator) -> Any:
     """Turn a scalar into a table's handle. This is done in place, because an optimizer may already hold it."""
     if type(scalar) is not Handle:
         requires_grad = scalar.requires_grad

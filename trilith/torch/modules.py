@@ -15,7 +15,7 @@ from trilith.base.errors import PsError, SpecError
 from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS
 from trilith.torch import hinted
 from trilith.torch.gradients import Accumulator, Lookup, unsupported_error
-from trilith.torch.handle import bind_handle
+from trilith.torch.handle import bind
 from trilith.torch.ids import common_type, parse_ids
 from trilith.torch.optimizers import build_optimizer
 from trilith.torch.storage import STATE_KEYS, Settings, Storage
@@ -82,16 +82,16 @@ class _TableModule(nn.Module):
         self.lr = own_lr if lr is None else lr
         # The parameter through which optimizers find the table. It also holds the output's dtype and device.
         self.handle = nn.Parameter(torch.zeros((), device=device, dtype=dtype))
-        bind_handle(self.handle, self._accumulator)
+        bind(self.handle, self._accumulator)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)  # type: ignore[no-untyped-call]
-        bind_handle(self.handle, self._accumulator)
+        bind(self.handle, self._accumulator)
 
     def _apply(self, fn: Any, recurse: bool = True) -> Self:
         with as_plain_tensors():
             super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
-        bind_handle(self.handle, self._accumulator)
+        bind(self.handle, self._accumulator)
         return self
 
     @property
@@ -230,7 +230,7 @@ class _TableModule(nn.Module):
         others = {key: value for key, value in state_dict.items() if key not in own}
         with as_plain_tensors():
             super()._load_from_state_dict(others, prefix, *rest)
-        bind_handle(self.handle, self._accumulator)
+        bind(self.handle, self._accumulator)
         self._accumulator.copies = None
         if missing := [key for key in own if key not in state_dict]:
             missing_keys.extend(missing)

@@ -104,7 +104,7 @@ class Database:
 
 def keys_between(transaction: Any, first: bytes, last: bytes) -> list[bytes]:
     """Return the keys from `first` to `last`, inclusive. In a temporary file, prefetch their pages."""
-    cursor, block = transaction.read_cursor(), 0
+    cursor, block = transaction.cursor(), 0
     keys: list[bytes] = []
     for key in cursor.iternext(keys=True, values=False) if cursor.set_range(first) else ():
         if (copied := bytes(key)) > last:
