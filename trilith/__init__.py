@@ -90,7 +90,7 @@ def __getattr__(name: str) -> object:
     from importlib import import_module
 
     if name == "__version__":
-        return import_module("trilith.versioning").running().version
+        return import_module("trilith.versioning").running_build().version
     if name == "__all__":
         return sorted(_public_names())
     if name in _MODULES:

@@ -1,6 +1,6 @@
 """The job file: its schema, its validation, and the plan that a run is built from.
 
-Interface: `load_job` and `parse_job` validate a job file, and `resolve` turns the result into a `plan.Plan`.
+Interface: `load_job` and `parse_job` validate a job file, and `resolve_plan` turns the result into a `Plan`.
 `planner.configure` opens no source, and `spec_builder.build_spec` builds only the `model_spec.ModelSpec`. The steps
 are `schema` (the keys), `recipe` (the model) and `opening` (data and services). `warmup` compiles a job's kernels.
 """
@@ -18,7 +18,8 @@ else:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return getattr(
-            import_module(".planner" if name == "resolve" else ".schema.job_file", __name__), name
+            import_module(".planner" if name == "resolve_plan" else ".schema.job_file", __name__),
+            name,
         )
 
 
