@@ -124,7 +124,7 @@ def outcome_of(run: LocalRun) -> dict[str, Any]:
         "groups": {
             f"{column} {value}": summary.to_dict()
             for column in run.metrics.spec.group_by
-            for value, summary in run.metrics.metrics_by_group(column).items()
+            for value, summary in run.metrics.groups(column).items()
         },
     }
 

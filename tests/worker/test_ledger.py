@@ -166,7 +166,7 @@ def test_examples_are_grouped_by_a_column_of_the_stream() -> None:
     )
     torn = prepared(with_rejected(records(0, 80), 3, 4))[0]
     worker.learn(torn)
-    groups = worker.ledger.metrics.metrics_by_group("user")
+    groups = worker.ledger.metrics.groups("user")
     users = torn.records.columns.column("user").to_pylist()
     assert {name: m.examples for name, m in groups.items()} == {
         str(user): users.count(user) for user in set(users)

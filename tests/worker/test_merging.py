@@ -55,7 +55,7 @@ def comparable_state(state: WorkerState | None) -> tuple[object, ...]:
     metrics = ProgressiveMetrics.from_dict(state.metrics, SPEC)
     return (
         metrics.totals(),
-        metrics.metrics_by_group("g"),
+        metrics.groups("g"),
         state.quarantine,
         state.positions,
         state.examples,

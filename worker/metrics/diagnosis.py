@@ -54,7 +54,7 @@ def diagnose_underperformance(
     # If there are too few windows, as in a stream without event times, use the total.
     found = combine_summaries(recent) if len(recent) >= _LEAST_WINDOWS else total
     found = found if found.examples >= _LEAST_EXAMPLES else total
-    share, is_floored = found.relative_loss, metrics.shrunk > total.examples / 2
+    share, is_floored = found.share_of_baseline, metrics.shrunk > total.examples / 2
     if found.examples < _LEAST_EXAMPLES or share is None or (share <= 1 and not is_floored):
         return None
     text = f"The model's loss is {share - 1:.1%} above the base-rate baseline over the last {found.examples:,} examples"

@@ -252,7 +252,7 @@ class ProgressiveMetrics:
         """Return the metrics of how well the items of each slate are ranked, or None if not measured."""
         return None if self._ranking is None else self._ranking.total()
 
-    def popular_baseline(self) -> PopularityBaseline | None:
+    def plain_order(self) -> PopularityBaseline | None:
         """Return the metrics of the better popularity baseline (clicks or CTR), or None if not measured."""
         if self._popularity is None or self._ranking is None:
             return None
@@ -307,7 +307,7 @@ class ProgressiveMetrics:
         """The number of examples that arrived after their window closed. The totals include them."""
         return self._windows.late if self._windows is not None else 0
 
-    def metrics_by_group(self, column: str) -> dict[str, MetricSummary]:
+    def groups(self, column: str) -> dict[str, MetricSummary]:
         """Return the metrics by value of a column, most frequent first. Raises MetricsError if not in group_by."""
         if column not in self._groups:
             raise MetricsError(f"metrics are not grouped by {column!r}; add it to group_by")

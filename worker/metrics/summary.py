@@ -28,11 +28,11 @@ class NumberErrors:
     def rmse(self) -> float:
         return math.sqrt(self.mean_square)
 
-    def baseline_rmse(self, mean: float) -> float:
+    def of_baseline(self, mean: float) -> float:
         """Return the RMSE of always predicting the mean label, which is the labels' standard deviation."""
         return math.sqrt(max(self.label_square - mean * mean, 0.0))
 
-    def baseline_deviance(self, mean: float) -> float:
+    def deviance_of_baseline(self, mean: float) -> float:
         """Return the Poisson deviance of always predicting the mean label."""
         return 2 * (self.label_entropy - mean * math.log(mean)) if mean > 0 else 0.0
 
@@ -64,11 +64,11 @@ class MetricSummary:
     errors: NumberErrors | None = None
 
     @property
-    def relative_loss(self) -> float | None:
+    def share_of_baseline(self) -> float | None:
         """The loss relative to the baseline's: normalized entropy, or MSE / variance for numeric labels."""
         if self.errors is None or self.click_rate is None:
             return self.normalized_entropy
-        baseline = self.errors.baseline_rmse(self.click_rate)
+        baseline = self.errors.of_baseline(self.click_rate)
         return (self.errors.rmse / baseline) ** 2 if baseline else None
 
     def to_dict(self) -> dict[str, int | float | None]:
@@ -82,10 +82,10 @@ class MetricSummary:
             "mean_label": self.click_rate,
             "mean_prediction": self.mean_prediction,
             "rmse": self.errors.rmse,
-            "rmse_of_guessing": self.errors.baseline_rmse(self.click_rate),
+            "rmse_of_guessing": self.errors.of_baseline(self.click_rate),
             "mae": self.errors.mean_absolute,
             "poisson_deviance": self.errors.deviance,
-            "poisson_deviance_of_guessing": self.errors.baseline_deviance(self.click_rate),
+            "poisson_deviance_of_guessing": self.errors.deviance_of_baseline(self.click_rate),
         }
 
 

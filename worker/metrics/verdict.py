@@ -68,12 +68,12 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
     total, latest = metrics.totals(), recent_metrics(metrics.windows())
     if not total.examples:
         return Verdict(None, "No examples were trained on.")
-    if total.relative_loss is None:
+    if total.share_of_baseline is None:
         label = "positive" if total.positives else "negative"
         if total.errors is not None:
             label = f"{total.click_rate:g}"
         return Verdict(None, f"All examples are {label}, so the model cannot be evaluated.")
-    now = latest if latest is not None and latest.relative_loss is not None else total
+    now = latest if latest is not None and latest.share_of_baseline is not None else total
     is_good, was_good = (own < other for own, other in map(_model_and_base_loss, (now, total)))
     baseline = "the base-rate baseline" if total.errors is None else "the mean baseline"
     notes = _calibration_warning(now, total)
@@ -203,7 +203,7 @@ def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:
     total, verdict, plain = (
         metrics.totals(),
         judge_vs_base_rate(metrics),
-        metrics.popular_baseline(),
+        metrics.plain_order(),
     )
     ranking = metrics.ranking()
     if plain is None or ranking is None or ranking.gauc is None or plain.gauc is None:
@@ -259,7 +259,7 @@ def _model_and_base_loss(metrics: MetricSummary) -> tuple[float, float]:
     """Return the mean log loss or squared error of the model, and that of a constant prediction."""
     if metrics.errors is None:
         return metrics.log_loss or 0.0, metrics.base_rate_log_loss or 0.0
-    return metrics.errors.mean_square, metrics.errors.baseline_rmse(metrics.click_rate or 0.0) ** 2
+    return metrics.errors.mean_square, metrics.errors.of_baseline(metrics.click_rate or 0.0) ** 2
 
 
 def _loss_comparison(metrics: MetricSummary, losses: tuple[float, float] | None = None) -> str:
@@ -273,7 +273,7 @@ def _calibration_warning(metrics: MetricSummary, total: MetricSummary) -> str:
     """Return a sentence that warns of a miscalibrated model, or "" if the model is calibrated."""
     if metrics.errors is not None and metrics.click_rate is not None:
         mean, label = metrics.mean_prediction or 0.0, metrics.click_rate
-        if abs(mean - label) <= _CALIBRATED_WITHIN * metrics.errors.baseline_rmse(label):
+        if abs(mean - label) <= _CALIBRATED_WITHIN * metrics.errors.of_baseline(label):
             return ""
         return f" The mean prediction is {mean:.4g}, but the mean label is {label:.4g}."
     found = metrics.calibration

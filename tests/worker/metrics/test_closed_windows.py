@@ -60,7 +60,7 @@ def test_metrics_stay_correct_beyond_a_trillion_examples(window_s: float) -> Non
 
     def figures() -> list[float | None]:
         ranking, window = metrics.ranking(), metrics.windows()[0]
-        sets = metrics.totals(), window.metrics, metrics.metrics_by_group("g")["1"]
+        sets = metrics.totals(), window.metrics, metrics.groups("g")["1"]
         found = [value for summary in sets for value in (summary.log_loss, summary.calibration)]
         return [*found, ranking.gauc, ranking.ndcg, *ranking.others, window.ranking.gauc]
 

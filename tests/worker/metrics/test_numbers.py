@@ -88,8 +88,7 @@ def test_regression_metrics_are_independent_of_how_data_is_split(
             for window, same in zip(other.windows(), whole.windows(), strict=True)
         )
         assert all(
-            is_close(summary, whole.metrics_by_group("g")[g])
-            for g, summary in other.metrics_by_group("g").items()
+            is_close(summary, whole.groups("g")[g]) for g, summary in other.groups("g").items()
         )
     assert is_close(
         combine_summaries([window.metrics for window in whole.windows()]), whole.totals()

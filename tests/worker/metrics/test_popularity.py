@@ -47,7 +47,7 @@ def count(metrics: ProgressiveMetrics, shown: Pages, score: float | None = 0.5) 
 
 
 def baseline_order(metrics: ProgressiveMetrics) -> PopularityBaseline:
-    found = metrics.popular_baseline()
+    found = metrics.plain_order()
     assert found is not None
     return found
 
@@ -138,11 +138,11 @@ def test_state_without_popularity_loads_and_starts_the_baseline() -> None:
     shown = pages(6, 100)
     older = ProgressiveMetrics(replace(SPEC, shown=None))
     count(older, shown)
-    assert older.popular_baseline() is None
+    assert older.plain_order() is None
     metrics = ProgressiveMetrics(SPEC)
     assert metrics.restore(older.to_dict()) == []
     assert metrics.totals() == older.totals()
-    assert metrics.popular_baseline() is None
+    assert metrics.plain_order() is None
     count(metrics, shown)
     assert baseline_order(metrics).gauc is not None
     assert older.restore(metrics.to_dict()) == []

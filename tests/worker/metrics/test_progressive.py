@@ -51,7 +51,7 @@ def test_metrics_are_independent_of_batch_boundaries(seed: int, cuts: list[int])
     )
     assert parts.totals() == whole.totals()
     assert parts.windows() == whole.windows()
-    assert parts.metrics_by_group("g") == whole.metrics_by_group("g")
+    assert parts.groups("g") == whole.groups("g")
 
 
 @given(seeds)
@@ -64,7 +64,7 @@ def test_order_does_not_matter_for_totals_and_groups(seed: int) -> None:
         metrics_from_examples(spec, seed, 200, [50], order),
     )
     assert shuffled.totals() == whole.totals()
-    assert shuffled.metrics_by_group("g") == whole.metrics_by_group("g")
+    assert shuffled.groups("g") == whole.groups("g")
 
 
 @given(seeds, st.integers(0, 200))
@@ -79,7 +79,7 @@ def test_merging_equals_updating_at_once(seed: int, at: int) -> None:
     whole = metrics_from_examples(spec, seed, 200, [])
     assert first.totals() == whole.totals()
     assert first.windows() == whole.windows()
-    assert first.metrics_by_group("g") == whole.metrics_by_group("g")
+    assert first.groups("g") == whole.groups("g")
 
 
 def test_metrics_of_different_specs_are_not_merged() -> None:
@@ -103,7 +103,7 @@ def test_invalid_predictions_are_counted_separately(bad: float) -> None:
     )
     assert metrics.invalid == 1
     assert metrics.totals().examples == 2
-    assert list(metrics.metrics_by_group("g")) == ["a"]
+    assert list(metrics.groups("g")) == ["a"]
 
 
 @pytest.mark.parametrize("bad", [np.nan, 2.0, -1.0, 0.5])
@@ -141,7 +141,7 @@ def test_frequent_values_have_their_own_metrics_and_the_rest_share_one() -> None
         p = random.random(n).astype(np.float32)
         y = (random.random(n) < p).astype(np.float32)
         metrics.update(p, y, np.zeros(n, np.int64), {"g": keys})
-    found = metrics.metrics_by_group("g")
+    found = metrics.groups("g")
     assert list(found) == ["star", "big", "mid", "(other)"]
     assert found["star"].examples == late_star
     assert found["big"].examples == 400
@@ -154,15 +154,15 @@ def test_group_by_accepts_arrow_columns_of_any_type() -> None:
     p, y, t = np.full(3, 0.5, np.float32), np.ones(3, np.float32), np.zeros(3, np.int64)
     metrics.update(p, y, t, {"g": pa.array(["a", None, "a"])})
     metrics.update(p, y, t, {"g": pa.array([1, 2, 1]).dictionary_encode()})
-    assert {k: v.examples for k, v in metrics.metrics_by_group("g").items()} == {
+    assert {k: v.examples for k, v in metrics.groups("g").items()} == {
         "1": 2, "a": 2, "(none)": 1, "2": 1,
     }  # fmt: skip
     metrics.update(p, y, t, {"g": pa.array([["1"], ["1", "2"], []])})
     metrics.update(p, y, t, {"g": pa.array([2**62] * 3).cast(pa.timestamp("us"))})
-    assert {k: v.examples for k, v in metrics.metrics_by_group("g").items()} == {
+    assert {k: v.examples for k, v in metrics.groups("g").items()} == {
         "1": 3, "(none)": 4, "a": 2, "": 1, "1|2": 1, "2": 1,
     }  # fmt: skip
     with pytest.raises(MetricsError, match="no such column"):
         metrics.update(p, y, t)
     with pytest.raises(MetricsError, match="add it to group_by"):
-        metrics.metrics_by_group("h")
+        metrics.groups("h")

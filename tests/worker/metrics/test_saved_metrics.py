@@ -27,7 +27,7 @@ def test_restored_state_continues_like_the_original(seed: int, exact_limit: int)
     assert restored.to_dict() == metrics.to_dict()
     assert restored.totals() == metrics.totals()
     assert restored.windows() == metrics.windows()
-    assert restored.metrics_by_group("g") == metrics.metrics_by_group("g")
+    assert restored.groups("g") == metrics.groups("g")
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ def test_weight_is_equivalent_to_repeating_the_example() -> None:
     def figures(metrics: ProgressiveMetrics) -> list[MetricSummary]:
         found = metrics.freshness()
         assert found is not None
-        windows, groups = metrics.windows(), metrics.metrics_by_group("g")
+        windows, groups = metrics.windows(), metrics.groups("g")
         parts = [window.metrics for window in windows] + [groups[name] for name in sorted(groups)]
         parts += [metrics.totals(), combine_summaries(parts), found.live, found.frozen]
         return [replace(part, examples=0, positives=0) for part in parts]
@@ -67,9 +67,7 @@ def test_weighted_sums_are_independent_of_how_data_is_split(seed: int, cuts: lis
         saved = ProgressiveMetrics.from_dict(msgpack.unpackb(msgpack.packb(saved.to_dict())), spec)
     assert merged.totals() == saved.totals() == whole.totals()
     assert saved.windows() == whole.windows()
-    assert (
-        merged.metrics_by_group("g") == saved.metrics_by_group("g") == whole.metrics_by_group("g")
-    )
+    assert merged.groups("g") == saved.groups("g") == whole.groups("g")
 
 
 def test_sums_of_the_largest_weights_do_not_overflow() -> None:

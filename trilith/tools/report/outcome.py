@@ -29,7 +29,7 @@ def run_results(
     """Return a run's results as JSON-compatible values, with whole-run metrics at the top level."""
     totals, ranking, windows = metrics.totals(), metrics.ranking(), metrics.windows()
     latest, retrieval = recent_metrics(windows), metrics.retrieval
-    verdict, freshness, plain = judge_job(metrics), metrics.freshness(), metrics.popular_baseline()
+    verdict, freshness, plain = judge_job(metrics), metrics.freshness(), metrics.plain_order()
     loop, problem = metrics.earnings, diagnose_loop(metrics.earnings)
     found: dict[str, Any] = {
         "job": name,
@@ -62,9 +62,7 @@ def run_results(
         "freshness_verdict": describe_freshness(freshness),
         "latest_half": None if latest is None else latest.to_dict(),
         "groups": {
-            column: {
-                value: found.to_dict() for value, found in metrics.metrics_by_group(column).items()
-            }
+            column: {value: found.to_dict() for value, found in metrics.groups(column).items()}
             for column in metrics.spec.group_by
         },
     }

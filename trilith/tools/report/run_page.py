@@ -153,12 +153,12 @@ def _classification_tiles(run: Run, total: MetricSummary) -> tuple[Tile, ...]:
 
 
 def _regression_tiles(total: MetricSummary, errors: NumberErrors) -> tuple[Tile, ...]:
-    mean, share = total.click_rate or 0.0, total.relative_loss
+    mean, share = total.click_rate or 0.0, total.share_of_baseline
     return (
         Tile(
             "Root mean squared error",
             formatting.format_amount(errors.rmse),
-            f"mean baseline: {formatting.format_amount(errors.baseline_rmse(mean))}",
+            f"mean baseline: {formatting.format_amount(errors.of_baseline(mean))}",
             None if share is None else share < 1,
         ),
         Tile(
@@ -191,7 +191,7 @@ def freshness_tile(run: Run) -> list[Tile]:
 
 def _ranking_tiles(run: Run, total: MetricSummary) -> list[Tile]:
     """Return report tiles for AUC and ranking metrics, with the popularity baseline if measured."""
-    ranking, plain = run.metrics.ranking(), run.metrics.popular_baseline()
+    ranking, plain = run.metrics.ranking(), run.metrics.plain_order()
     if plain is None:
         tiles = [Tile("AUC", formatting.format_metric(total.auc), "random: 0.5")]
     else:
@@ -256,11 +256,11 @@ def _label_table(run: Run) -> list[DataTable]:
 def _group_tables(run: Run) -> list[DataTable]:
     tables = []
     for column in run.metrics.spec.group_by:
-        groups = run.metrics.metrics_by_group(column)
+        groups = run.metrics.groups(column)
         worse = frozenset(
             number
             for number, metrics in enumerate(groups.values())
-            if metrics.relative_loss is not None and metrics.relative_loss >= 1
+            if metrics.share_of_baseline is not None and metrics.share_of_baseline >= 1
         )
         guess = "rate" if run.metrics.totals().errors is None else "mean"
         headings = _GROUP_HEADINGS if guess == "rate" else _NUMBER_HEADINGS
@@ -284,7 +284,7 @@ def _group_tables(run: Run) -> list[DataTable]:
 def _group_row(metrics: MetricSummary) -> tuple[str, ...]:
     errors, mean = metrics.errors, metrics.click_rate
     if errors is not None and mean is not None:
-        found = (mean, metrics.mean_prediction, errors.rmse, errors.baseline_rmse(mean))
+        found = (mean, metrics.mean_prediction, errors.rmse, errors.of_baseline(mean))
         return (
             f"{metrics.examples:,}",
             *map(formatting.format_amount, found),

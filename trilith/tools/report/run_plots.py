@@ -151,7 +151,7 @@ def _rmse(metrics: MetricSummary) -> float | None:
 def _rmse_of_baseline(metrics: MetricSummary) -> float | None:
     if metrics.errors is None or metrics.click_rate is None:
         return None
-    return metrics.errors.baseline_rmse(metrics.click_rate)
+    return metrics.errors.of_baseline(metrics.click_rate)
 
 
 def freshness_plot(run: Run) -> list[Plot]:
