@@ -153,7 +153,7 @@ def test_batches_with_statistics_grow_with_several_workers():
         resolve_plan(parse_job(job_text(source=source, statistics="auto", train=train))),
         [],
     )
-    windows = Mock(window=lambda *_: Window(1 << 40), share=0.5)
+    windows = Mock(wait_for_window=lambda *_: Window(1 << 40), share=0.5)
     plan = replace(plan, train=replace(plan.train, growth=BatchSizeGrowth(8, 2)))
     for _, batches in open_stream(
         plan, SystemClock(), StreamRequest(["synthetic-0"], [{}], windows=windows)

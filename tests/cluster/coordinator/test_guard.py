@@ -111,7 +111,7 @@ def make_holds(job, held=None, other=None):
         if other
         else {}
     )
-    models = Mock(names=["job", *followed], followed=followed.get, faults={})
+    models = Mock(names=["job", *followed], followed_model=followed.get, faults={})
     models.load.return_value = ServingRecord(held=held)
     return holds.HoldManager(job, models, Mock()), models
 
