@@ -16,6 +16,6 @@ def test_a_shard_keeps_a_log_of_blocks_only_for_readers(replicas, standbys, bloc
         tracing=None,
         shards=[None],
     )
-    factory = JobActorFactory(SimpleNamespace(plan=lambda **_: plan), "store", None)
+    factory = JobActorFactory(SimpleNamespace(config=lambda: plan), "store", None)
     _, (spec, _) = factory.shard_actor_spec("shard-0.0")
     assert spec.limits.log_blocks == blocks

@@ -50,7 +50,7 @@ class Cluster:
         self.is_attached = self.is_ended = False
         self.said: list[str] = []
         self._stop_s = self.clock.monotonic_s() + 3_600.0
-        for name in ("call", "find_coordinator", "find_replicas", "end_run"):
+        for name in ("call_actor", "find_coordinator", "find_replicas", "kill_run"):
             monkeypatch.setattr(cluster_run, name, getattr(self, name))
         monkeypatch.setattr(cluster_run, "is_being_replaced", lambda _: False)
         monkeypatch.setattr(launch, "connect_to_cluster", lambda *_, **__: nullcontext("head"))
@@ -61,7 +61,7 @@ class Cluster:
         job: Any = SimpleNamespace(name="job")
         return launch.launch_job(job, "head", wanted=ResumeSpec(), notify=print, step=print)
 
-    def call(self, where: str, *_: object, **__: object) -> JobPoll:
+    def call_actor(self, where: str, *_: object, **__: object) -> JobPoll:
         if not self.glances:
             raise ShardUnavailableError(where, "no answer")
         return self.glances.pop(0)
@@ -75,7 +75,7 @@ class Cluster:
         handle = SimpleNamespace(standing=None)
         return [FoundReplica("replica", 0, 0, handle, state) for state in self.states]
 
-    def end_run(self, *_: object) -> None:
+    def kill_run(self, *_: object) -> None:
         self.is_ended = True
 
     def is_set(self) -> bool:
@@ -105,7 +105,7 @@ def test_unchanged_job_is_polled_less_often(ray) -> None:
     counts, waits = [5] * 10 + [6], []
     ray.glances = [JobPoll("first", None, (), SimpleNamespace(examples=n)) for n in counts]
     stop = SimpleNamespace(is_set=lambda: not ray.glances, wait=waits.append)
-    ray._run().follow(stop, print, hold=True)
+    ray._run().monitor(stop, print, hold=True)
     assert waits == [0.25] * 8 + [1.0, 1.0, 0.25]
 
 
@@ -113,7 +113,7 @@ def test_unchanged_job_is_polled_less_often(ray) -> None:
 def test_serve_waits_for_an_unresponsive_coordinator_until_stopped(ray, has_head) -> None:
     with ray.running() as run:
         ray.has_head = has_head
-        assert run.follow(ray, print, hold=True) == RUNNING
+        assert run.monitor(ray, print, hold=True) == RUNNING
         assert ray.is_set()
         assert not ray.is_ended
         ray.has_head = True
@@ -124,7 +124,7 @@ def test_serve_waits_for_an_unresponsive_coordinator_until_stopped(ray, has_head
 def test_train_gives_up_on_an_unresponsive_coordinator_and_keeps_replicas(ray, state, has_head):
     ray.states, ray.has_head = [NOT_READY, state], has_head
     with pytest.raises(RunError, match="has not responded for 180 s"), ray.running() as run:
-        run.follow(ray, print)
+        run.monitor(ray, print)
     assert not ray.is_ended
     assert "job keeps running" in ray.said[-1]
 
@@ -132,14 +132,14 @@ def test_train_gives_up_on_an_unresponsive_coordinator_and_keeps_replicas(ray, s
 def test_a_job_without_replicas_is_ended_with_the_command_that_started_it(ray) -> None:
     ray.states = []
     with pytest.raises(RunError, match="has not responded"), ray.running() as run:
-        run.follow(ray, print)
+        run.monitor(ray, print)
     assert ray.is_ended
 
 
 def test_replicas_outlive_a_permanently_lost_coordinator(ray) -> None:
     ray.has_coordinator = False
     with pytest.raises(RunError, match="is gone"), ray.running() as run:
-        run.follow(ray, print, hold=True)
+        run.monitor(ray, print, hold=True)
     assert not ray.is_ended
 
 
@@ -148,14 +148,14 @@ def test_replicas_outlive_a_permanently_lost_coordinator(ray) -> None:
 def test_replicas_outlive_a_successor_that_fails_to_start(ray, before, is_attached) -> None:
     ray.glances, ray.is_attached = [*before, FAILED_TO_START], is_attached
     with pytest.raises(RuntimeError, match="a defect"), ray.running() as run:
-        run.follow(ray, print, hold=True)
+        run.monitor(ray, print, hold=True)
     assert not ray.is_ended
 
 
 def test_job_that_never_started_is_cleaned_up(ray) -> None:
     ray.glances, ray.states = [FAILED_TO_START], [NOT_READY, None]
     with pytest.raises(RuntimeError, match="a defect"), ray.running() as run:
-        run.follow(ray, print, hold=True)
+        run.monitor(ray, print, hold=True)
     assert ray.is_ended
 
 
@@ -180,7 +180,7 @@ def test_losing_the_terminal_does_not_stop_the_job(
     def running(*_: object, **__: object) -> Iterator[object]:
         with ray.running() as run:
             signals = SimpleNamespace(stop=ray, signal=number, cause=number.name)
-            yield run, SimpleNamespace(notify=print, progress=print), signals
+            yield run, SimpleNamespace(notify=print, show_progress=print), signals
 
     monkeypatch.setattr(on_cluster, "_open_cluster_run", running)
     job = JobText.read(

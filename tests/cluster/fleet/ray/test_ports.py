@@ -32,7 +32,7 @@ def fleet_of(monkeypatch, workers=1):
     for name in ("_reserve", "_wait_until_ready"):
         monkeypatch.setattr(ray_fleet.RayFleet, name, Mock())
     monkeypatch.setattr(ray, "get", Mock())
-    factory = Mock(events=None, rows_bytes=lambda shards: 800 // shards)
+    factory = Mock(events=None, shard_memory_limit_bytes=lambda shards: 800 // shards)
     plan = ClusterSection(shards=4, standbys=0, workers=workers, replicas=0)
     return ray_fleet.RayFleet("job", plan, factory, Mock(), Mock(), print)
 
@@ -63,7 +63,7 @@ def test_surplus_shards_do_not_lower_the_share_of_the_others(monkeypatch):
 @pytest.mark.parametrize(("workers", "calls"), [(2, 1), (33, 0)])
 def test_the_live_workers_of_a_small_job_are_nudged(monkeypatch, workers, calls):
     fleet, actor = fleet_of(monkeypatch, workers), Mock()
-    fleet.members[0].process, fleet.members[0].handle = "up", actor
-    fleet.members[1].handle = actor
-    fleet.nudge()
+    fleet.watched_actors[0].process, fleet.watched_actors[0].handle = "up", actor
+    fleet.watched_actors[1].handle = actor
+    fleet.request_heartbeat()
     assert actor.nudge.remote.call_count == calls

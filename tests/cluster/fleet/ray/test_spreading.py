@@ -25,8 +25,8 @@ class Ray:
         self.machines, self.clock, self.groups = machines, ManualClock(), {}
         self.began_s, self.reservations = self.clock.monotonic_s(), 0
         for function, fake in {
-            "reserve": self._reserve,
-            "release": lambda _, names: [self.groups.pop(name, None) for name in names],
+            "reserve_groups": self._reserve,
+            "release_groups": lambda _, names: [self.groups.pop(name, None) for name in names],
             "wait_released": lambda *_: True,
             "job_groups": lambda _: [*self.groups],
             "free_by_node": self._free,
