@@ -128,7 +128,7 @@ class ClusterRun:
                 self._coordinator,
                 "finish",
                 _FINISH_S,
-                self._name,
+                follower=self._name,  # see quiet_class_loading
                 digest=digest,
                 # Omitted by default, because the job may run an earlier release without this argument.
                 **({"to_end": True} if self._has_reached_end else {}),
@@ -203,8 +203,16 @@ class ClusterRun:
 
     def _poll_coordinator(self) -> JobPoll:
         def poll_once() -> JobPoll:
-            handle, seen = self._coordinator, (*self._message_cursor, self._name)
-            poll: JobPoll = call_actor("the coordinator", handle, "look", _POLL_DEADLINE_S, *seen)
+            process, seen = self._message_cursor
+            poll: JobPoll = call_actor(
+                "the coordinator",
+                self._coordinator,
+                "look",
+                _POLL_DEADLINE_S,
+                process=process,  # see quiet_class_loading
+                seen=seen,
+                follower=self._name,
+            )
             return poll
 
         poll = poll_once()

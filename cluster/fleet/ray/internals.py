@@ -42,7 +42,8 @@ def _warn_missing(part: str, without: str) -> None:
 def quiet_class_loading() -> Iterator[None]:
     """Hide the traceback that Ray logs if it cannot unpickle the class of an actor from another release.
 
-    Ray then builds the handle from the method names, which is enough to call the actor.
+    Ray then builds the handle from the method names, which is enough to call the actor. Such a handle rejects
+    positional arguments, so a command must pass keywords to a job that it did not start.
     """
     loader = logging.getLogger("ray._private.function_manager")
     loader.addFilter(hide := lambda record: "Failed to load actor class" not in record.getMessage())

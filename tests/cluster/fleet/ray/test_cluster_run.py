@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import signal
+import threading
 from contextlib import contextmanager, nullcontext, suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import pytest
 from ray.exceptions import GetTimeoutError
@@ -18,10 +20,11 @@ from trilith.cluster.errors import RunError, UnsavedError
 from trilith.cluster.fleet.ray import cluster_run, launch
 from trilith.cluster.fleet.ray.cluster_run import ClusterRun
 from trilith.cluster.fleet.ray.old_replicas import FoundReplica
-from trilith.cluster.fleet.ray.report import JobPoll
+from trilith.cluster.fleet.ray.report import JobPoll, JobResult
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
+from trilith.worker.metrics.progress import RunProgress
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -99,6 +102,27 @@ class Cluster:
 @pytest.fixture
 def ray(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return Cluster(monkeypatch)
+
+
+def test_a_coordinator_of_another_release_is_called_with_keywords_only() -> None:
+    # If Ray cannot unpickle an actor's class, the handle's methods take only **kwargs.
+    calls = {}
+
+    def method(name: str) -> SimpleNamespace:
+        return SimpleNamespace(remote=lambda **named: calls.update({name: {*named}}))
+
+    handle = SimpleNamespace(look=method("look"), finish=method("finish"))
+    job: Any = SimpleNamespace(name="job")
+    run = ClusterRun(job, handle, 0, attached=True, notify=print, step=print, clock=ManualClock())
+    responses = [JobPoll("first", None, (), ended=True), JobResult(RunProgress(), {})]
+    with patch("ray.get", side_effect=responses):
+        run.monitor(threading.Event(), print)
+        run.finish()
+    # These are the names of the parameters in release 0431b5b.
+    assert calls == {
+        "look": {"process", "seen", "follower"},
+        "finish": {"follower", "digest", "to_end"},
+    }
 
 
 def test_unchanged_job_is_polled_less_often(ray) -> None:
@@ -179,7 +203,7 @@ def test_losing_the_terminal_does_not_stop_the_job(
     @contextmanager
     def running(*_: object, **__: object) -> Iterator[object]:
         with ray.running() as run:
-            signals = SimpleNamespace(stop=ray, signal=number, cause=number.name)
+            signals = SimpleNamespace(stop=ray, signal=number, signal_name=number.name)
             yield run, SimpleNamespace(notify=print, show_progress=print), signals
 
     monkeypatch.setattr(on_cluster, "_open_cluster_run", running)
