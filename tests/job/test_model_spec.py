@@ -16,12 +16,17 @@ from trilith.job.spec_builder import build_spec
 from trilith.ps.store.description import describe_model
 
 SOURCE = {"format": "synthetic", "records": 500}
+LABELS = {
+    "model": {"kind": "deepfm"},
+    "label": None,
+    "labels": [{"column": "click"}, {"name": "skip", "column": "click", "positive_if": "< 1"}],
+}
 
 
 @pytest.mark.parametrize(
     "keys",
-    [{}, {"model": {"kind": "deepfm"}, "statistics": "auto"}, {"calibration": {}}],
-    ids=["plain", "statistics", "calibration"],
+    [{}, {"model": {"kind": "deepfm"}, "statistics": "auto"}, {"calibration": {}}, LABELS],
+    ids=["plain", "statistics", "calibration", "labels"],
 )
 def test_an_unpickled_spec_is_equal_and_builds_the_same_tables(keys):
     spec = ModelSpec.of(resolve_plan(parse_job(job_text(source=SOURCE, **keys))))

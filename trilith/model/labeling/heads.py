@@ -141,6 +141,12 @@ class HeadLabels:
         self.columns = tuple(dict.fromkeys(label.column for label in labels))
         self._labels = tuple(labels)
 
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, HeadLabels) and vars(other) == vars(self)
+
+    def __hash__(self) -> int:
+        return hash((self.loss, self._labels))
+
     def extract(self, rows: InputRows) -> F32:
         """Return the labels as float32[n, heads], with NaN for missing labels.
 
