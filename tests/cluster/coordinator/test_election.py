@@ -319,7 +319,7 @@ def test_active_worker_count_is_reported_when_it_changes_with_a_reason(scheduler
         == 5
     )
     assert job.messages == ["active workers: 1 of 2 (young)", "active workers: 2 of 2"]
-    job.fleet.nudge.assert_called_once()
+    job.fleet.request_heartbeat.assert_called_once()
 
 
 def test_follow_command_is_resent_if_a_standby_stops_or_its_leader_changes(scheduler):
