@@ -39,7 +39,7 @@ help:
 	@echo "make constraints  Pin the newest versions of all development packages in constraints.txt"
 	@echo "make format       Format the code and apply ruff's automatic fixes"
 	@echo "make stubs        Regenerate the committed gRPC stubs from proto/"
-	@echo "make reference    Regenerate docs/reference/job-file.md and the Grafana dashboard"
+	@echo "make reference    Regenerate the job file, compatibility and command references, and the Grafana dashboard"
 	@echo "make wheel        Build dist/*.whl for installation on cluster machines"
 	@echo "make recipes      Test cluster/deploy/ as root: build and run the image, and apply the Kubernetes manifests"
 	@echo "make smoke        Test the wheel with its oldest dependencies, and with its newest on a second Python"

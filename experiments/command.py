@@ -48,6 +48,8 @@ CLAIMS = {
     "feed": "clicks earned by a feed, versus popularity, item-to-item rules and two stages with LightGBM",
 }
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "evidence.md"
+# The page states only the conclusions of these experiments, so --docs has nothing to write for them.
+WITHOUT_FIGURES = ("lost_updates", "encoding", "freshness", "forgetting")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -95,7 +97,7 @@ def run(name: str, effort: Effort, command: str, out: Path, *, docs: bool) -> No
     write(out, name, found, finding.figure)
     (out / f"{name}.md").write_text(as_markdown(found), "utf-8")
     print(f"\n{as_markdown(found)}plot: {out / name}.png", flush=True)
-    if docs:
+    if docs and name not in WITHOUT_FIGURES:
         write(PAGE.with_suffix(""), name, found, finding.figure)
         PAGE.write_text(with_tables(PAGE.read_text("utf-8"), name, found), "utf-8")
 

@@ -109,7 +109,7 @@ def as_json(finding: Finding, command: str, seeds: Iterable[int]) -> dict[str, A
 
 
 def as_markdown(found: Mapping[str, Any]) -> str:
-    """Of as_json()."""
+    """Format a result of as_json() as tables and the command that wrote them."""
 
     def line(cells: Iterable[Any]) -> str:
         texts = (str(Estimate(**value)) if isinstance(value, dict) else value for value in cells)
@@ -122,9 +122,8 @@ def as_markdown(found: Mapping[str, Any]) -> str:
         + "".join(map(line, table["rows"]))
         for table in found["tables"]
     ]
-    return "\n".join(
-        [*tables, f"Command: `{found['command']}`. ± is a 95% interval over {found['over']}.\n"]
-    )
+    intervals = f" ± is a 95% interval over {found['over']}." if tables else ""
+    return "\n".join([*tables, f"Command: `{found['command']}`.{intervals}\n"])
 
 
 def write(folder: Path, name: str, found: Mapping[str, Any], figure: Any) -> None:
@@ -135,9 +134,19 @@ def write(folder: Path, name: str, found: Mapping[str, Any], figure: Any) -> Non
 
 
 def with_tables(page: str, name: str, found: Mapping[str, Any]) -> str:
-    """A page with these tables between the marks of an experiment. Raises ValueError where it has none."""
-    marks = re.compile(rf"(<!-- experiment: {name} -->\n).*?(<!-- end -->)", re.DOTALL)
-    changed, count = marks.subn(lambda at: f"{at[1]}\n{as_markdown(found)}\n{at[2]}", page)
+    """Return the page with an experiment's tables between its marks, or raise ValueError if it has none.
+
+    `<!-- experiment: NAME -->` takes all tables. `NAME 1,3` selects tables by number, and `NAME none` takes only the command.
+    """
+
+    def filled(marks: re.Match[str]) -> str:
+        tables = found["tables"]
+        if marks["selection"]:
+            tables = [tables[int(number) - 1] for number in re.findall(r"\d+", marks["selection"])]
+        return f"{marks['start']}\n{as_markdown({**found, 'tables': tables})}\n<!-- end -->"
+
+    start = rf"(?P<start><!-- experiment: {name}(?P<selection> none| [\d,]+)? -->\n)"
+    changed, count = re.subn(f"{start}.*?<!-- end -->", filled, page, flags=re.DOTALL)
     if count != 1:
         raise ValueError(
             f"the page needs one place for {name}: <!-- experiment: {name} -->, <!-- end -->"

@@ -3,8 +3,8 @@
 
     python scripts/build_site.py [FOLDER]      default: runs/site; open its index.html
 
-Pages keep their paths from the repository, so their links work in both places. The menu comes from the table "Documentation"
-in README.md. The exit code is 1 if a link is broken.
+Pages keep their paths from the repository, so their links work in both places. The menu comes from the table
+in docs/index.md. The exit code is 1 if a link is broken.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 import logging
+import posixpath
 import re
 import shutil
 import tempfile
@@ -21,7 +22,10 @@ from typing import Any
 import trilith
 
 ROOT = Path(__file__).resolve().parents[1]
+INDEX = "docs/index.md"
 API = "docs/reference/api.md"
+# The API page starts with these names. The others follow alphabetically, with errors and warnings last.
+_MAIN_NAMES = ("Model", "Job", "Client", "Loop", "load", "synthetic_clicks")
 _LINK = re.compile(r"\]\((?!https?:|#)([^)\s#]+)(#[^)\s]*)?\)")
 _FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 _MENU_ROW = re.compile(r"^\| (?:\*\*(.+?)\*\* )?\| \[(.+?)\]\((.+?)\) \|", re.MULTILINE)
@@ -125,7 +129,7 @@ def stage(folder: Path) -> None:
             target = (base / link[1]).resolve()
             if not target.exists():
                 return link[0]  # MkDocs reports the broken link
-            if target.suffix == ".png":
+            if target.suffix in (".png", ".svg"):
                 shutil.copy(target, _ensure_parent(folder / target.relative_to(ROOT)))
                 return link[0]
             waiting.append(target)
@@ -137,7 +141,7 @@ def stage(folder: Path) -> None:
         _ensure_parent(folder / page.relative_to(ROOT)).write_text(linked, "utf-8")
     entries = "".join(
         f"::: {getattr(trilith, name).__module__}.{name}\n    options:\n      heading: trilith.{name}\n\n"
-        for name in trilith.__all__
+        for name in public_names()
     )
     entries += "".join(
         f"::: trilith.{module}.{name}\n    options:\n      heading: trilith.{module.partition('.')[0]}.{name}\n\n"
@@ -149,22 +153,32 @@ def stage(folder: Path) -> None:
     (folder / "site.css").write_text(_STYLE, "utf-8")
 
 
+def public_names() -> list[str]:
+    """Return the names that `trilith` exports, in the order of the API page."""
+    others = [name for name in trilith.__all__ if name not in _MAIN_NAMES]
+    return [*_MAIN_NAMES, *sorted(others, key=lambda name: name.endswith(("Error", "Warning")))]
+
+
 def _ensure_parent(path: Path) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
     return path
 
 
 def menu() -> list[Any]:
-    """Return the site's menu, made from the table of pages in the README."""
-    readme = (ROOT / "README.md").read_text("utf-8")
+    """Return the site's menu, made from the table of pages in the manual's index."""
+    index = (ROOT / INDEX).read_text("utf-8")
     sections: dict[str, list[dict[str, str]]] = {}
     pages: list[dict[str, str]] = []
-    for section, title, path in _MENU_ROW.findall(readme):
+    for section, title, path in _MENU_ROW.findall(index):
         if section:
             pages = sections[section] = []
-        pages.append({title: path})
+        pages.append({title: posixpath.normpath(f"docs/{path}")})
     sections["Reference"].append({"Python API": API})
-    return [{"Trilith": "README.md"}, *({name: pages} for name, pages in sections.items())]
+    return [
+        {"Trilith": "README.md"},
+        {"Contents": INDEX},
+        *({name: pages} for name, pages in sections.items()),
+    ]
 
 
 def _slug(heading: str, separator: str) -> str:
@@ -183,7 +197,8 @@ def _settings() -> dict[str, Any]:
         } | colors
 
     api = {
-        "docstring_style": None,
+        "docstring_style": "google",
+        "docstring_section_style": "list",
         "show_root_heading": True,
         "show_root_full_path": False,
         "show_source": False,

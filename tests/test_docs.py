@@ -199,11 +199,11 @@ def test_every_page_and_anchor_that_the_source_cites_exists() -> None:
     assert broken == []
 
 
-def test_the_readme_lists_every_page_of_the_manual() -> None:
-    manual = {
-        str(page) for page in PAGES if page.match("docs/*/*.md") and "design" not in page.parts
-    }
-    assert manual - {path for path, _ in _LINK.findall(text_of(Path("README.md")))} == set()
+def test_the_index_lists_every_page_of_the_manual() -> None:
+    listed = {Path("docs", path) for path, _ in _LINK.findall(text_of(Path("docs/index.md")))}
+    manual = {page for page in PAGES if page.match("docs/*/*.md")}
+    # The design notes have their own index.
+    assert {page for page in manual - listed if page.parent.name != "design"} == set()
 
 
 NOTES = [page for page in PAGES if page.match("docs/design/*.md") and page.name != "README.md"]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from experiments.command import CLAIMS, PAGE
+from experiments.command import CLAIMS, PAGE, WITHOUT_FIGURES
 from experiments.finding import as_markdown, change, gain, mean, with_tables
 from experiments.nightly import bootstrap_mean, gauc
 from tests.test_docs import ROOT
@@ -20,13 +20,28 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-@pytest.mark.parametrize("name", CLAIMS)
+@pytest.mark.parametrize("name", [name for name in CLAIMS if name not in WITHOUT_FIGURES])
 def test_doc_page_shows_the_generated_results(name: str) -> None:
     page = PAGE.read_text("utf-8")
     found = json.loads((PAGE.with_suffix("") / f"{name}.json").read_text("utf-8"))
     assert found["command"] == f"python -m experiments {name}"
     assert with_tables(page, name, found) == page
     assert f"](evidence/{name}.png)" in page
+
+
+@pytest.mark.parametrize("name", WITHOUT_FIGURES)
+def test_doc_page_gives_the_command_of_an_experiment_without_figures(name: str) -> None:
+    assert f"`python -m experiments {name}`" in PAGE.read_text("utf-8")
+    assert list(PAGE.with_suffix("").glob(f"{name}.*")) == []
+
+
+@pytest.mark.parametrize(("selection", "shown"), [("", "abc"), (" 1,3", "ac"), (" none", "")])
+def test_placeholder_selects_the_tables_to_show(selection: str, shown: str) -> None:
+    tables = [{"headings": [heading], "rows": []} for heading in "abc"]
+    page = f"<!-- experiment: sync{selection} -->\n<!-- end -->"
+    filled = with_tables(page, "sync", {"command": "run", "over": "seeds", "tables": tables})
+    assert "".join(heading for heading in "abc" if f"| {heading} |" in filled) == shown
+    assert "Command: `run`." in filled
 
 
 def test_page_without_a_table_placeholder_is_rejected() -> None:

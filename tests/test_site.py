@@ -73,7 +73,9 @@ def test_api_reference_covers_all_public_names(site: Path) -> None:
         for name in ("Classifier", "Regressor")
     ]
     names = [*trilith.__all__, *adapters, "torch.Embedding", "torch.EmbeddingBag"]
-    assert re.findall(r"<h2 [^>]*>\s*trilith\.([\w.]+)", text) == names
+    listed = re.findall(r"<h2 [^>]*>\s*trilith\.([\w.]+)", text)
+    assert sorted(listed) == sorted(names)
+    assert listed[:3] == ["Model", "Job", "Client"]
     assert "EmbeddingBag.set_time" in text
     assert "Job.serve" in text
     assert "Model.partial_fit" in text

@@ -101,16 +101,15 @@ class _Walk:
                 kinds_of.setdefault(key, []).extend(
                     [] if tag is None else [_tag_value(option, tag)]
                 )
-                if key.keys_at is not None and key.keys_at not in {
-                    part.place for part in self.parts
-                }:
+                if key.keys_at is not None:
                     within[key.keys_at] = (member, key.description)
         groups: dict[tuple[str, ...], tuple[ReferenceKey, ...]] = {}
         for key, kinds in kinds_of.items():
             groups[tuple(kinds)] = (*groups.get(tuple(kinds), ()), key)
         self.parts[self.parts.index(part)] = replace(part, keys=groups)
         for where, (member, of_key) in within.items():
-            self.visit(where, member, of_key)
+            if all(section.place != where for section in self.parts):  # a sibling may contain it
+                self.visit(where, member, of_key)
 
     def _document_key(
         self, place: str, name: str, schema: Mapping[str, Any], section: Mapping[str, Any]
