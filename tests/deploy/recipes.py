@@ -13,7 +13,7 @@ import yaml
 
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "cluster" / "deploy"
-UNIT = DEPLOY / "trilith.service"
+UNIT = DEPLOY / "trilith@.service"
 TOKENS = {f"{name}.token": f"token-of-{name}" for name in ("predict", "events", "ray")}
 
 
