@@ -208,6 +208,8 @@ def _settings() -> dict[str, Any]:
         "show_signature_annotations": True,
         "merge_init_into_class": True,
         "members_order": "source",
+        "group_by_category": False,
+        "line_length": 80,
         "filters": ["!^_"],
     }
     return {

@@ -67,14 +67,17 @@ class ServedFeatures(NamedTuple):
 class Prediction:
     """The predictions for the n candidates of a request.
 
-    probabilities: float32[n] in request order. With a regression loss, these are expected values.
-    loss: The name of the model's loss. heads: Predictions by label; `probabilities` is for the first label.
-    staleness_s: The age in seconds of the oldest shard's weights; see also version.newest_event_ts_us.
-    unknown_fids: The number of distinct feature IDs without an embedding, by table.
-    request_id: The ID to use in feedback, or "" if the server gave none. model: The model that responded.
-    slate: The candidates to show, if the request has `places` or `explore`.
-    deviations: float32[n], the standard deviations of the log odds, if available.
-    known: The features that the server filled in; None in a client.
+    Attributes:
+        probabilities: float32[n] in request order. With a regression loss, these are expected values.
+        loss: The name of the model's loss.
+        heads: Predictions by label; `probabilities` is for the first label.
+        staleness_s: The age in seconds of the oldest shard's weights; see also version.newest_event_ts_us.
+        unknown_fids: The number of distinct feature IDs without an embedding, by table.
+        request_id: The ID to use in feedback, or "" if the server gave none.
+        model: The model that responded.
+        slate: The candidates to show, if the request has `places` or `explore`.
+        deviations: float32[n], the standard deviations of the log odds, if available.
+        known: The features that the server filled in; None in a client.
     """
 
     probabilities: F32

@@ -73,13 +73,14 @@ class Classifier(_Estimator, base.Classifier):
 
     The arguments are those of `trilith.Model`, without `label`. The attribute `model` is the underlying `Model`.
 
-    >>> from trilith.river import Classifier
-    >>> classifier = Classifier()
-    >>> for _ in range(20):
-    ...     classifier.learn_one({"user": "ann", "item": "tea"}, True)
-    ...     classifier.learn_one({"user": "ann", "item": "gin"}, False)
-    >>> classifier.predict_one({"user": "ann", "item": "tea"})
-    True
+    Examples:
+        >>> from trilith.river import Classifier
+        >>> classifier = Classifier()
+        >>> for _ in range(20):
+        ...     classifier.learn_one({"user": "ann", "item": "tea"}, True)
+        ...     classifier.learn_one({"user": "ann", "item": "gin"}, False)
+        >>> classifier.predict_one({"user": "ann", "item": "tea"})
+        True
     """
 
     _loss = "logistic"
@@ -99,13 +100,14 @@ class Classifier(_Estimator, base.Classifier):
 class Regressor(_Estimator, base.Regressor):
     """A regressor with squared loss. It has the same arguments and attributes as `Classifier`.
 
-    >>> from trilith.river import Regressor
-    >>> regressor = Regressor()
-    >>> for _ in range(50):
-    ...     regressor.learn_one({"item": "tea"}, 5)
-    ...     regressor.learn_one({"item": "gin"}, 2)
-    >>> round(regressor.predict_one({"item": "tea"}))
-    5
+    Examples:
+        >>> from trilith.river import Regressor
+        >>> regressor = Regressor()
+        >>> for _ in range(50):
+        ...     regressor.learn_one({"item": "tea"}, 5)
+        ...     regressor.learn_one({"item": "gin"}, 2)
+        >>> round(regressor.predict_one({"item": "tea"}))
+        5
     """
 
     _loss = "squared"

@@ -199,11 +199,12 @@ class Classifier(ClassifierMixin, _Estimator):
         model_: The trained `trilith.Model`. It predicts the probability of `classes_[1]`.
         classes_: The two class labels, sorted.
 
-    >>> from trilith.sklearn import Classifier
-    >>> X = [["ann", "tea"], ["ann", "gin"], ["bob", "tea"], ["bob", "gin"]]
-    >>> classifier = Classifier().fit(X, ["yes", "no", "yes", "no"])
-    >>> classifier.predict([["eve", "tea"]]).tolist()
-    ['yes']
+    Examples:
+        >>> from trilith.sklearn import Classifier
+        >>> X = [["ann", "tea"], ["ann", "gin"], ["bob", "tea"], ["bob", "gin"]]
+        >>> classifier = Classifier().fit(X, ["yes", "no", "yes", "no"])
+        >>> classifier.predict([["eve", "tea"]]).tolist()
+        ['yes']
     """
 
     _loss = "logistic"
@@ -252,10 +253,11 @@ class Classifier(ClassifierMixin, _Estimator):
 class Regressor(RegressorMixin, _Estimator):
     """A regressor with squared loss. It has the same arguments as `Classifier`, and the attribute `model_`.
 
-    >>> from trilith.sklearn import Regressor
-    >>> X = [["ann", "tea"], ["ann", "gin"], ["bob", "tea"], ["bob", "gin"]]
-    >>> Regressor().fit(X, [5, 2, 5, 2]).predict(X).round().tolist()
-    [5.0, 2.0, 5.0, 2.0]
+    Examples:
+        >>> from trilith.sklearn import Regressor
+        >>> X = [["ann", "tea"], ["ann", "gin"], ["bob", "tea"], ["bob", "gin"]]
+        >>> Regressor().fit(X, [5, 2, 5, 2]).predict(X).round().tolist()
+        [5.0, 2.0, 5.0, 2.0]
     """
 
     _loss = "squared"

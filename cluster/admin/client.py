@@ -349,8 +349,9 @@ def replicas_from_admin(
 
     The function raises the same errors as AdminClient.status(). See AdminClient for `token` and `tls`.
 
-    address: host:port of the job's admin service. Give several, separated by commas, on a cluster: the
-        service moves if its machine is lost.
+    Args:
+        address: host:port of the job's admin service. Give several, separated by commas, on a cluster: the service
+            moves if its machine is lost.
     """
     addresses = [part.strip() for part in address.split(",")]
     first = 0  # index of the address that responded last

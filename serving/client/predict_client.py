@@ -51,14 +51,16 @@ class PredictClient(ServiceClient):
     ) -> None:
         """Create a client. Raises ConfigError without targets, or SpecError for a bad token or TLS file.
 
-        targets: One or more host:port addresses (a list or comma-separated), or a function that returns them
-            (trilith.replicas_from_admin). The function is called every refresh_s, and if all servers
-            fail.
-        timeout_s: The deadline for a request, including retries. rng: The source of backoff jitter.
-        hedge_after_s: Also send the request to a second server after this delay; the first response wins.
-        token: A token, or a file that contains it. tls: TLS settings, or None for plaintext.
-        receipts: Tell servers which responses were used, so that unused ones are not logged as impressions.
-            Disable this behind a proxy that spreads one connection over several servers.
+        Args:
+            targets: One or more host:port addresses (a list or comma-separated), or a function that returns them
+                (trilith.replicas_from_admin). The function is called every refresh_s, and if all servers fail.
+            timeout_s: The deadline for a request, including retries.
+            rng: The source of backoff jitter.
+            hedge_after_s: Also send the request to a second server after this delay; the first response wins.
+            token: A token, or a file that contains it.
+            tls: TLS settings, or None for plaintext.
+            receipts: Tell servers which responses were used, so that unused ones are not logged as impressions. Disable
+                this behind a proxy that spreads one connection over several servers.
         """
         said = ClientToken(token)
         super().__init__(
@@ -88,12 +90,14 @@ class PredictClient(ServiceClient):
     ) -> Prediction:
         """Score each candidate. Features are given by name, and a value of None omits the feature.
 
-        will_report: Train only on the items that you report afterward, as with trilith.Client.shown().
-        places: The number of items that you will show. The server chooses them (the response's `slate`) and
-            logs only them. It explores if the model has uncertainty estimates.
-        explore: The policy by which the server chooses the slate, instead of the model's default.
         Raises FeatureValueError for a value that cannot be sent, or a PredictError: RequestRefusedError,
         TooLargeError, NoReplicaError, BusyError, PredictTimeoutError or ServerFaultError.
+
+        Args:
+            will_report: Train only on the items that you report afterward, as with trilith.Client.shown().
+            places: The number of items that you will show. The server chooses them (the response's `slate`) and logs
+                only them. It explores if the model has uncertainty estimates.
+            explore: The policy by which the server chooses the slate, instead of the model's default.
         """
         request = compact_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
@@ -146,14 +150,16 @@ class PredictClient(ServiceClient):
     ) -> Recommendation:
         """Return the top-k items among all that the model knows. Raises the same errors as predict().
 
-        context: The user's features. Omit it for a visitor who has no ID.
-        session: The items of the current visit, oldest first. They count as the user's latest items.
-        guest: The ID under which the user's events were logged before login. Its history is merged in.
-        where: Filters by attribute: a value, a list of values, Not(values) or Between(at_least, at_most).
-        exclude: Items to omit. include_had: Also return items from the user's history.
-        max_per: The most items per value of an item attribute, such as {"author": 2}.
-        page: The `next_page` of the previous response. The items of all earlier pages are left out.
-        explore: The policy that chooses the k items from the shortlist. `slate` then has their propensities.
+        Args:
+            context: The user's features. Omit it for a visitor who has no ID.
+            session: The items of the current visit, oldest first. They count as the user's latest items.
+            guest: The ID under which the user's events were logged before login. Its history is merged in.
+            where: Filters by attribute: a value, a list of values, Not(values) or Between(at_least, at_most).
+            exclude: Items to omit.
+            include_had: Also return items from the user's history.
+            max_per: The most items per value of an item attribute, such as {"author": 2}.
+            page: The `next_page` of the previous response. The items of all earlier pages are left out.
+            explore: The policy that chooses the k items from the shortlist. `slate` then has their propensities.
         """
         request = recommend_request(
             context,
@@ -189,7 +195,8 @@ class PredictClient(ServiceClient):
     ) -> Recommendation:
         """Return the k items most similar to one item or several. Other arguments are as in recommend().
 
-        context: The features to log with the impressions. They do not change the items or their order.
+        Args:
+            context: The features to log with the impressions. They do not change the items or their order.
         """
         request = recommend_request(context, k, where, exclude, max_per=max_per, page=page)
         request.similar_to.extend(similar_to_strings(items))
@@ -230,8 +237,9 @@ class PredictClient(ServiceClient):
     ) -> ExplainedPrediction:
         """Return each feature's contribution to one candidate's logit. Raises the same errors as predict().
 
-        beside: The other candidates of the slate, if the model's statistics compare them.
-        label: The label to explain in a multi-task model. The default is the first.
+        Args:
+            beside: The other candidates of the slate, if the model's statistics compare them.
+            label: The label to explain in a multi-task model. The default is the first.
         """
         request = named_request(context, [candidate, *beside])
         request.label = label

@@ -27,11 +27,12 @@ if TYPE_CHECKING:
 class Client:
     """A thread-safe client for predictions and feedback. Close it, or use it as a context manager.
 
-    With `job` and `events` from the example in Job:
+    Examples:
+        With `job` and `events` from the example in Job:
 
-    >>> with job.serve(events) as loop, trilith.Client(loop.address, timeout_s=60) as client:
-    ...     client.predict({}, [{"item": "lamp"}, {"item": "chair"}]).probabilities.shape
-    (2,)
+        >>> with job.serve(events) as loop, trilith.Client(loop.address, timeout_s=60) as client:
+        ...     client.predict({}, [{"item": "lamp"}, {"item": "chair"}]).probabilities.shape
+        (2,)
     """
 
     def __init__(
@@ -48,12 +49,14 @@ class Client:
     ) -> None:
         """Connect to a serving job.
 
-        targets: host:port of one or more prediction servers.
-        events: host:port of the events service, which is required to send feedback.
-        token, events_token: A token or token file for each service. `events_token` defaults to `token`.
-        tls: TLS settings for both services, or None for plaintext.
-        actions: The stream that receives feedback (join.actions in the job file).
-        timeout_s: The deadline of a prediction, including retries.
+        Args:
+            targets: host:port of one or more prediction servers.
+            events: host:port of the events service, which is required to send feedback.
+            token: A token or token file for the prediction servers.
+            events_token: The same for the events service. The default is `token`.
+            tls: TLS settings for both services, or None for plaintext.
+            actions: The stream that receives feedback (join.actions in the job file).
+            timeout_s: The deadline of a prediction, including retries.
         """
         self._predict = PredictClient(targets, timeout_s=timeout_s, token=token, tls=tls)
         self._events = (
@@ -169,12 +172,14 @@ class Client:
     ) -> None:
         """Report a user's action on a shown item. This does not block; call flush() to wait for delivery.
 
-        Raises SinkError if the client has no events service. See also EventsClient.append.
+        Args:
+            request: The prediction that the item was shown from, or its request ID.
+            item: The item's value in the column named by serve.impressions.item.
+            value: The reward. For a binary label, 0 or less means that the action did not happen.
+            event_ts_us: The time of the action in microseconds since the Unix epoch. Default: now.
 
-        request: The prediction that the item was shown from, or its request ID.
-        item: The item's value in the column named by serve.impressions.item.
-        value: The reward. For a binary label, 0 or less means that the action did not happen.
-        event_ts_us: The time of the action in microseconds since the Unix epoch. Default: now.
+        Raises:
+            SinkError: If the client has no events service. See also EventsClient.append.
         """
         self._send_action(request, {"item": item, "action": action, "value": value}, event_ts_us)
 
@@ -185,7 +190,8 @@ class Client:
 
         The request must have set `will_report`. The other arguments and errors are the same as for feedback().
 
-        items: The items in display order. None stands for an item that was not a candidate.
+        Args:
+            items: The items in display order. None stands for an item that was not a candidate.
         """
         if isinstance(items, str | bytes):
             raise RecordsError(f"items is {items!r}; pass a list of items")

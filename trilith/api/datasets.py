@@ -29,9 +29,10 @@ def synthetic_clicks(days: int = 30, *, seed: int = 0) -> pa.Table:
     The data drifts: each item's appeal rises and falls, and new items and users replace old ones. The columns
     are `time`, `user`, `item`, the user's `segment`, the item's `category` and `price`, and the label `click`.
 
-    >>> import trilith
-    >>> trilith.synthetic_clicks(days=2).shape
-    (20000, 7)
+    Examples:
+        >>> import trilith
+        >>> trilith.synthetic_clicks(days=2).shape
+        (20000, 7)
     """
     if not hasattr(days, "__index__") or days < 1:
         raise SpecError(f"days must be an integer of at least 1; found {days!r}")

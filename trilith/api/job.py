@@ -48,21 +48,23 @@ if TYPE_CHECKING:
 class Job:
     """A job that can be trained or served any number of times. Nothing is read or started until then.
 
-    `job` is the path of a job file, or a mapping with the same keys. In a mapping, a computed column's
-    `function` may be the function itself. `source` is optional if you pass events to train() or serve().
+    Args:
+        job: The path of a job file, or a mapping with the same keys. In a mapping, a computed column's `function` may
+            be the function itself. `source` is optional if you pass events to train() or serve().
 
-    >>> job = trilith.Job({
-    ...     "job": "shop",
-    ...     "label": {"column": "click"},
-    ...     "features": [{"name": "item", "kind": "categorical"}],
-    ...     "model": {"kind": "logistic"},
-    ...     "serve": {"listen": "127.0.0.1:0"},
-    ... })
-    >>> events = [{"item": "lamp", "click": 1}, {"item": "chair", "click": 0}] * 50
-    >>> job.train(events).examples
-    100
-    >>> job.model.predict_one({"item": "lamp"}) > 0.5
-    True
+    Examples:
+        >>> job = trilith.Job({
+        ...     "job": "shop",
+        ...     "label": {"column": "click"},
+        ...     "features": [{"name": "item", "kind": "categorical"}],
+        ...     "model": {"kind": "logistic"},
+        ...     "serve": {"listen": "127.0.0.1:0"},
+        ... })
+        >>> events = [{"item": "lamp", "click": 1}, {"item": "chair", "click": 0}] * 50
+        >>> job.train(events).examples
+        100
+        >>> job.model.predict_one({"item": "lamp"}) > 0.5
+        True
     """
 
     def __init__(self, job: Mapping[str, Any] | str | Path) -> None:
@@ -83,10 +85,14 @@ class Job:
 
         With a store, the job resumes from it and saves to it. It then reads only the new records of files.
         Other events that it gets again are trained on again, but do not count in the metrics.
-        Raises JobFileError or SourceError.
 
-        events: Replaces the job's source with a DataFrame, an Arrow table, a path, or an iterable of records
-            in time order. The records are all read before training starts.
+        Args:
+            events: Replaces the job's source with a DataFrame, an Arrow table, a path, or an iterable of records in
+                time order. The records are all read before training starts.
+
+        Raises:
+            JobFileError: If the job is invalid.
+            SourceError: If the source cannot be read.
         """
         limit = None if max_examples is None else int(max_examples)
         with ExitStack() as stack:
@@ -111,8 +117,12 @@ class Job:
     def serve(self, events: Events | None = None) -> Iterator[Loop]:
         """Train and serve in this process for the duration of a `with` block, and yield a Loop.
 
-        `events` replaces the job's source, and may be endless because a background thread consumes it. Raises
-        JobFileError or SourceError if the job cannot start.
+        Args:
+            events: Replaces the job's source, and may be endless because a background thread consumes it.
+
+        Raises:
+            JobFileError: If the job is invalid.
+            SourceError: If the source cannot be read.
         """
         with _temporary_event_log(events) as folder:
             job = self._load_and_validate(folder)

@@ -32,10 +32,11 @@ def load(
 ) -> Model:
     """Open a saved model or the model of any job. Nothing is written, so the job may be running.
 
-    path: The folder of Model.save(), a job file, or the folder or URL of a checkpoint store.
-    job: The store's job file, if the store is from a release that did not record the model's settings.
-    checkpoint: A model version or the name of a snapshot. The default is the newest checkpoint.
-    allow_code: If False, raise SpecError instead of importing the functions or PyTorch module that a model names.
+    Args:
+        path: The folder of Model.save(), a job file, or the folder or URL of a checkpoint store.
+        job: The store's job file, if the store is from a release that did not record the model's settings.
+        checkpoint: A model version or the name of a snapshot. The default is the newest checkpoint.
+        allow_code: If False, raise SpecError instead of importing the functions or PyTorch module that a model names.
     """
     found = saved_model.find_model(os.fspath(path), None if job is None else os.fspath(job))
     loaded = job_from_keys(found.keys, found.folder, os.fspath(path))

@@ -30,11 +30,14 @@ _POLL_S = 0.02
 class Loop(Client):
     """A job that trains and serves in this process, and a Client for it. Job.serve() creates it.
 
-    Leaving the `with` block stops the job gracefully. With `job` and `events` from the example in Job:
+    Leaving the `with` block stops the job gracefully.
 
-    >>> with job.serve(events) as loop:
-    ...     loop.wait_for(examples=100).examples
-    100
+    Examples:
+        With `job` and `events` from the example in Job:
+
+        >>> with job.serve(events) as loop:
+        ...     loop.wait_for(examples=100).examples
+        100
     """
 
     def __init__(

@@ -70,27 +70,28 @@ def _with_lock(method: _Method) -> _Method:
 class Model:
     """A model that trains and predicts in this process, with the same engine as a job. Thread-safe.
 
-    >>> import trilith
-    >>> clicks = {"item": ["lamp", "chair"] * 500, "click": [1, 0] * 500}
-    >>> model = trilith.Model(label="click").fit(clicks)
-    >>> model.predict({"item": ["lamp", "chair"]}).round().tolist()
-    [1.0, 0.0]
-
-    kind: "logistic", "fm", "deepfm", "dcn" or "recommender", or the job file's `model` section. A recommender
-        takes the columns `user` and `item`, and its `features` are the item's attributes. With a label it is a
-        feed, whose `context` can list features of the request: see docs/guides/feeds.md. The
-        default is "fm", with `pairs="auto"` if the label is binary: label counts of the feature pairs that the
-        first data suggests then correct its predictions. With `bandit={"item": FEATURE}`,
-        leave the kind out, and see choose().
-    label: The column to predict, or the `label` section. A list of these gives a multi-task model.
-    time: The column with each record's time, or the `event_time` section. Tables are sorted by it.
-    features: Column names or `features` entries, or a mapping from names to kinds or entries. The default is
-        all columns without another role, except times. A missing kind is inferred as by `trilith init`. In doubt,
-        floats are numeric and integers and strings are categorical, with a DataWarning. See `settings`.
-    keys: Other keys of a job file, such as `statistics="auto"`. Keys of its `model`, `label` and `train`
-        sections can be passed directly, such as `dim=16`, `loss="squared"` or `passes=2`.
-
     Data may be a pandas or Polars DataFrame, an Arrow table, a dict of columns, a list of records, or a path.
+
+    Args:
+        kind: "logistic", "fm", "deepfm", "dcn" or "recommender", or the job file's `model` section. A recommender takes
+            the columns `user` and `item`, and its `features` are the item's attributes. With a label it is a feed,
+            whose `context` can list features of the request. The default is "fm", with `pairs="auto"` if the label is
+            binary: label counts of the feature pairs that the first data suggests then correct its predictions. With
+            `bandit={"item": FEATURE}`, leave the kind out, and see choose().
+        label: The column to predict, or the `label` section. A list of these gives a multi-task model.
+        time: The column with each record's time, or the `event_time` section. Tables are sorted by it.
+        features: Column names or `features` entries, or a mapping from names to kinds or entries. The default is all
+            columns without another role, except times. A missing kind is inferred as by `trilith init`. In doubt,
+            floats are numeric and integers and strings are categorical, with a DataWarning. See `settings`.
+        **keys: Other keys of a job file, such as `statistics="auto"`. Keys of its `model`, `label` and `train` sections
+            can be passed directly, such as `dim=16`, `loss="squared"` or `passes=2`.
+
+    Examples:
+        >>> import trilith
+        >>> clicks = {"item": ["lamp", "chair"] * 500, "click": [1, 0] * 500}
+        >>> model = trilith.Model(label="click").fit(clicks)
+        >>> model.predict({"item": ["lamp", "chair"]}).round().tolist()
+        [1.0, 0.0]
     """
 
     # The model that choose() uses before any training, with the columns and types that it was built for.
@@ -117,11 +118,15 @@ class Model:
 
     @_with_lock
     def fit(self, data: Any, y: Any = None, *, shuffle: bool = True) -> Self:
-        """Train a new model in one pass over the data, and return it. `y` holds the labels if `data` does not.
+        """Train a new model in one pass over the data, and return it.
 
-        shuffle: Whether to train on a table in a seeded random order, if the model has no time.
+        Args:
+            data: The records. Invalid ones are skipped with a DataWarning.
+            y: The labels, if `data` does not have them.
+            shuffle: Whether to train on a table in a seeded random order, if the model has no time.
 
-        Invalid records are skipped with a DataWarning. Too many of them raise UnusableDataError.
+        Raises:
+            UnusableDataError: If too many records are invalid.
         """
         opened = self._open_data(data, y, self._given, shuffle)
         fitted = Fitted.untrained(opened, self._given, self._folder, self._varies)
@@ -138,8 +143,9 @@ class Model:
 
         Unusable data leaves the model unchanged. After an interruption, repeat the call to finish it.
 
-        shuffle: See fit(). By default, only a bandit keeps the order, because a server trains it on feedback
-            in the order of arrival.
+        Args:
+            shuffle: See fit(). By default, only a bandit keeps the order, because a server trains it on feedback in the
+                order of arrival.
         """
         shuffle = not self._given.get("bandit") if shuffle is None else shuffle
         if self._fitted is None:
@@ -151,8 +157,9 @@ class Model:
     def predict(self, data: Any) -> F32:
         """Return one probability or number for each row, in the order of the rows. Extra columns are ignored.
 
-        A multi-task model returns one column for each label, and a model with `explode` one value for each
-        item. A row with an invalid value gets NaN, with a DataWarning.
+        Returns:
+            An array, with one column per label for a multi-task model, and one value per item with `explode`.
+                A row with an invalid value gets NaN, with a DataWarning.
         """
         from trilith.api.inline.predictions import predict_chunks
 
@@ -194,20 +201,26 @@ class Model:
     ) -> Slate:
         """Choose the candidates to show, as a server of this model would. This also works before any training.
 
-        >>> import trilith
-        >>> clicks = {"item": ["lamp", "chair"] * 500, "click": [1, 0] * 500}
-        >>> model = trilith.Model(label="click", bandit={"item": "item"}).fit(clicks)
-        >>> model.choose({}, {"item": ["chair", "lamp"]}, request_id="r1").candidates.tolist()
-        [1]
+        Train on the outcomes with partial_fit or learn_one.
 
-        context: The features that all candidates share. Extra columns are ignored, as in the candidates.
-        candidates: A list of records, a dict of columns or a DataFrame. A repeated item is chosen at most once.
-        places: The number of candidates to show. The default is that of `explore`, or else 1.
-        request_id: Seeds the random draws. Without it, each call uses a new random seed.
-        explore: The policy. By default, a model with uncertainty estimates uses Optimistic, and other models
-            choose their best predictions.
+        Args:
+            context: The features that all candidates share. Extra columns are ignored, as in the candidates.
+            candidates: A list of records, a dict of columns or a DataFrame. A repeated item is chosen at most once.
+            places: The number of candidates to show. The default is that of `explore`, or else 1.
+            request_id: Seeds the random draws. Without it, each call uses a new random seed.
+            explore: The policy. By default, a model with uncertainty estimates uses Optimistic, and other models choose
+                their best predictions.
 
-        Train on the outcomes with partial_fit or learn_one. Raises BadRequestError or RecordsError.
+        Raises:
+            BadRequestError: If an argument is invalid.
+            RecordsError: If a record is invalid.
+
+        Examples:
+            >>> import trilith
+            >>> clicks = {"item": ["lamp", "chair"] * 500, "click": [1, 0] * 500}
+            >>> model = trilith.Model(label="click", bandit={"item": "item"}).fit(clicks)
+            >>> model.choose({}, {"item": ["chair", "lamp"]}, request_id="r1").candidates.tolist()
+            [1]
         """
         self._check_can_predict()
         if not isinstance(candidates, list | tuple):
@@ -246,20 +259,25 @@ class Model:
     ) -> Recommendation:
         """Return the top k items, as a server of this model would. See PredictClient.recommend for the options.
 
-        >>> import trilith
-        >>> log = {"user": [n // 2 for n in range(400)], "item": ["tent", "stove", "pen", "ink"] * 100}
-        >>> model = trilith.Model("recommender", user="user", item="item").fit(log)
-        >>> best = model.recommend(session=["tent"], k=1)
-        >>> best.items, best.reasons
-        (('stove',), ('after tent',))
-
-        user: The user's ID, a mapping with the features of the context, or None for a visitor without an ID.
-
         Items are returned as strings, even if the model trained on integers. To compare them with an integer
         column, convert them: `[int(item) for item in best.items]`.
 
         Other kinds than "recommender" need `serve={"recommend": {"item": FEATURE}}`, and their first call
-        after training reads all items. Raises BadRequestError for an invalid argument.
+        after training reads all items.
+
+        Args:
+            user: The user's ID, a mapping with the features of the context, or None for a visitor without an ID.
+
+        Raises:
+            BadRequestError: If an argument is invalid.
+
+        Examples:
+            >>> import trilith
+            >>> log = {"user": [n // 2 for n in range(400)], "item": ["tent", "stove", "pen", "ink"] * 100}
+            >>> model = trilith.Model("recommender", user="user", item="item").fit(log)
+            >>> best = model.recommend(session=["tent"], k=1)
+            >>> best.items, best.reasons
+            (('stove',), ('after tent',))
         """
         from trilith.serving.recommend.messages import recommend_request
 
@@ -317,7 +335,8 @@ class Model:
     def learn_one(self, x: Mapping[str, Any], y: Any = None) -> None:
         """Train on one record. `y` is its label, or a dict of labels, unless `x` has them.
 
-        Raises RecordsError if a value is invalid, and then leaves the model unchanged.
+        Raises:
+            RecordsError: If a value is invalid. The model is then unchanged.
         """
         self._check_label(y)
         with self._lock:
@@ -389,7 +408,8 @@ class Model:
         It replaces an earlier save, but keeps other files and the job's other keys. If the folder's model has
         been trained further, that checkpoint is kept as a snapshot, with a DataWarning.
 
-        overwrite: Delete all earlier checkpoints that are not snapshots already, including newer training.
+        Args:
+            overwrite: Delete all earlier checkpoints that are not snapshots already, including newer training.
         """
         engine = self._require_engine("save")
         if "://" in os.fspath(folder):

@@ -214,7 +214,8 @@ class NoCheckpointError(StoreError):
 class IncompatibleModelError(StoreError, ArgumentError):
     """The job's features, tables or dense variables are incompatible with those in the checkpoint store.
 
-    differences: One line of text per incompatibility.
+    Attributes:
+        differences: One line of text per incompatibility.
     """
 
     def __init__(self, url: str, differences: list[str]) -> None:

@@ -158,8 +158,12 @@ class BrokenPartitionsError(SourceError):
 class UnusableDataError(WorkerError, DataError):
     """Too many records of a stream are unusable for training.
 
-    records: The number of records checked. unusable: How many of them were unusable.
-    reason: The most common reason. count: Its number of records. value: Their most common offending value.
+    Attributes:
+        records: The number of records checked.
+        unusable: How many of them were unusable.
+        reason: The most common reason.
+        count: Its number of records.
+        value: Their most common offending value.
     """
 
     def __init__(

@@ -247,21 +247,22 @@ class Embedding(_TableModule):
     `optimizer.step()` updates the embeddings and adds the new IDs, if the optimizer has this module's
     `parameters()`. An ID without an embedding reads as its initial value, or as zeros if `min_count` is set.
 
-    - `padding_idx`: An ID that reads as zeros and is never trained.
-    - `optimizer`: A sparse optimizer, such as `"rowwise_adagrad"` or `{"kind": "ftrl", "l1": 0.1}`. By default,
-      the embeddings follow the PyTorch optimizer, which must be SGD, Adagrad, Adam, AdamW or SparseAdam.
-    - `lr`: A fixed learning rate. By default, the parameter group's rate applies, so schedulers work.
-    - `init_std`, `seed`: The standard deviation and seed of the normally distributed initial values. The
-      default seed is drawn from PyTorch's generator.
-    - `min_count`, `filter_size`: An ID gets an embedding once it has occurred `min_count` times in training.
-      The filter counts about `filter_size` recent IDs, at 32 bytes each.
-    - `ttl_steps`, `ttl_s`: An embedding expires if it is not trained for this many steps, or for this many
-      seconds of the time that you pass to `set_time()`.
-    - `capacity_rows`: An optional limit on the number of IDs. A step that could exceed it raises an error.
-    - `device`, `dtype`: Those of the output. The table itself is float32 in CPU memory.
+    Args:
+        padding_idx: An ID that reads as zeros and is never trained.
+        optimizer: A sparse optimizer, such as `"rowwise_adagrad"` or `{"kind": "ftrl", "l1": 0.1}`. By default, the
+            embeddings follow the PyTorch optimizer, which must be SGD, Adagrad, Adam, AdamW or SparseAdam.
+        lr: A fixed learning rate. By default, the parameter group's rate applies, so schedulers work.
+        init_std: The standard deviation of the normally distributed initial values.
+        seed: Their seed. The default is drawn from PyTorch's generator.
+        min_count: An ID gets an embedding once it has occurred this many times in training.
+        filter_size: The approximate number of recent IDs that are counted, at 32 bytes each.
+        ttl_steps: An embedding expires if it is not trained for this many steps.
+        ttl_s: The same in seconds of the time that you pass to `set_time()`.
+        capacity_rows: An optional limit on the number of IDs. A step that could exceed it raises an error.
+        device: The device of the output. The table itself is in CPU memory.
+        dtype: The type of the output. The table itself is float32.
 
-    Example:
-
+    Examples:
         >>> users = Embedding(8)
         >>> optimizer = torch.optim.Adagrad(users.parameters(), lr=0.1)
         >>> users(["ada", "bob", "ada"]).sum().backward()
@@ -283,8 +284,7 @@ class EmbeddingBag(_TableModule):
     `mode` and `include_last_offset` are as in PyTorch. The other options are those of `Embedding`. The padding
     ID is left out of its bag, and an empty bag yields zeros.
 
-    Example:
-
+    Examples:
         >>> tags = EmbeddingBag(8, mode="sum")
         >>> tags(["vegan", "quick", "soup"], offsets=[0, 2]).shape
         torch.Size([2, 8])
@@ -313,9 +313,10 @@ class EmbeddingBag(_TableModule):
     ) -> torch.Tensor:
         """Return one pooled embedding for each bag, with shape (bags, embedding_dim).
 
-        - `input`: IDs with shape (bags, size), or the IDs of all bags in one dimension.
-        - `offsets`: The start of each bag in a one-dimensional input.
-        - `per_sample_weights`: A factor for each ID, with the shape of `input`. It needs `mode="sum"`.
+        Args:
+            input: IDs with shape (bags, size), or the IDs of all bags in one dimension.
+            offsets: The start of each bag in a one-dimensional input.
+            per_sample_weights: A factor for each ID, with the shape of `input`. It needs `mode="sum"`.
         """
         ids = self._parse_input_ids(input)
         bounds = self._bag_bounds(ids.shape, offsets)

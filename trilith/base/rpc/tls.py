@@ -24,10 +24,11 @@ Pem = bytes | Path
 class Tls:
     """The TLS certificate and trusted CAs of one end of a connection.
 
-    cert, key: Required for a server, and for a client whose server uses mutual TLS.
-    ca: The CAs for the peer. If None, a server needs no client certificate and a client uses the system's
-        CAs.
-    server_name: The name that a client expects in the server's certificate, instead of the host name.
+    Args:
+        cert: The certificate. A server needs one, and so does a client whose server uses mutual TLS.
+        key: The certificate's private key.
+        ca: The CAs for the peer. If None, a server needs no client certificate and a client uses the system's CAs.
+        server_name: The name that a client expects in the server's certificate, instead of the host name.
     """
 
     cert: Pem | None = None

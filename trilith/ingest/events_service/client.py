@@ -49,11 +49,13 @@ class EventsClient(CloseOnExit):
         clock: Clock | None = None,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
-        """Create a client for an events service.
+        """Create a client for an events service. Raises SpecError for an unusable token or TLS file.
 
-        target: The service's host:port, or an EventsAddress, which has its own token and TLS settings.
-        token, tls: A token or token file, and TLS settings. Raises SpecError for unusable files.
-        new_id: A function that returns a unique producer name.
+        Args:
+            target: The service's host:port, or an EventsAddress, which has its own token and TLS settings.
+            token: A token or token file.
+            tls: TLS settings.
+            new_id: A function that returns a unique producer name.
         """
         self._settings = settings or SenderSettings()
         self._clock = clock or SystemClock()

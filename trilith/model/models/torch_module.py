@@ -30,8 +30,13 @@ _chance = threading.RLock()
 class ModuleShapes(NamedTuple):
     """The input and output shapes of a PyTorch module, passed as the first argument of its class.
 
-    dim: The embedding size. ids, numbers: The feature names in ModuleInputs.ids and .numbers, in order.
-    histories: Each history's maximum length. vectors: Each vector's size. labels: The logits per example.
+    Attributes:
+        dim: The embedding size.
+        ids: The feature names in ModuleInputs.ids, in order.
+        numbers: Those in ModuleInputs.numbers.
+        histories: Each history's maximum length.
+        vectors: Each vector's size.
+        labels: The logits per example.
     """
 
     dim: int
@@ -45,9 +50,13 @@ class ModuleShapes(NamedTuple):
 class ModuleInputs(NamedTuple):
     """The tensors of a batch of n examples, passed to a PyTorch module's forward().
 
-    ids: [n, len(ids), dim], embeddings, pooled if multi-valued. linear: [n], the sum of the IDs' linear
-        weights. numbers: [n, len(numbers)], scaled. vectors: Each [n, size].
-    histories: Each [n, longest, dim], latest first and zero-padded. lengths: Their lengths, int64[n].
+    Attributes:
+        ids: `[n, len(ids), dim]`, embeddings, pooled if multi-valued.
+        linear: `[n]`, the sum of the IDs' linear weights.
+        numbers: `[n, len(numbers)]`, scaled.
+        vectors: Each `[n, size]`.
+        histories: Each `[n, longest, dim]`, latest first and zero-padded.
+        lengths: Their lengths, int64[n].
     """
 
     ids: Any
