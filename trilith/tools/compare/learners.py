@@ -45,7 +45,7 @@ def run_trials_locally(
     clock: Clock,
     *,
     hashed: bool,
-    on_progress: Callable[[Mapping[int, TrialProgress]], None] | None,
+    on_progress: Callable[[Mapping[int, TrialProgress]], object] | None,
 ) -> dict[int, TrialOutcome]:
     """Run all trials in this process, which also reads their streams. See run_trials()."""
     stops = {trial.number: threading.Event() for trial in trials}
@@ -74,7 +74,7 @@ def run_trials(
     clock: Clock,
     *,
     hashed: bool,
-    on_progress: Callable[[Mapping[int, TrialProgress]], None] | None,
+    on_progress: Callable[[Mapping[int, TrialProgress]], object] | None,
 ) -> dict[int, TrialOutcome]:
     """Run the trials until their streams end or they are stopped, and return the results by trial number.
 
