@@ -50,10 +50,10 @@ def timed(command: Sequence[str]) -> tuple[float, str]:
     """(seconds, what it said)."""
     began_s = time.perf_counter()
     done = subprocess.run(command, capture_output=True, text=True, timeout=_DEADLINE_S, check=False)
-    took_s, said = time.perf_counter() - began_s, done.stderr + done.stdout
+    took_s, output = time.perf_counter() - began_s, done.stderr + done.stdout
     if done.returncode:
-        raise RuntimeError(f"{' '.join(command)} exited with code {done.returncode}:\n{said}")
-    return took_s, said
+        raise RuntimeError(f"{' '.join(command)} exited with code {done.returncode}:\n{output}")
+    return took_s, output
 
 
 def vw_loss(output: str) -> float:
@@ -78,8 +78,8 @@ class VowpalWabbit:
 
     def run(self) -> Pass:
         """One pass."""
-        took_s, said = timed(self._command)
-        return Pass(took_s - self._start_s, took_s, vw_loss(said))
+        took_s, output = timed(self._command)
+        return Pass(took_s - self._start_s, took_s, vw_loss(output))
 
 
 class Train:

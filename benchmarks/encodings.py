@@ -73,13 +73,13 @@ def run(model: str, learned: int, metrics: Figures) -> None:
         batches = list(holdout_batches(plan, learned))
         labels = np.concatenate([batch.labels for batch in batches if batch.labels is not None])
         for encoding in get_args(ServedAs):
-            there = with_encoding(plan, encoding)
-            predictor = open_checkpoint(there, folder, None, notify).predictor(clock)
+            variant = with_encoding(plan, encoding)
+            predictor = open_checkpoint(variant, folder, None, notify).predictor(clock)
             found = np.concatenate(
                 [predictor.predict_batch(batch).probabilities for batch in batches]
             )
             likely = np.clip(np.where(labels == 1, found, 1 - found).astype(np.float64), 1e-15, 1)
-            table = ServingTable(there.shards[0].tables[0], 0)
+            table = ServingTable(variant.shards[0].tables[0], 0)
             name = f"{model}_{encoding.replace('.', '_')}"
             metrics[f"{name}_weight_bytes"] = 4 * table.encoding.word_count(table.spec.width)
             metrics[f"{name}_row_bytes"] = 4 * table.row_format.stride + _ENTRY_BYTES

@@ -169,9 +169,11 @@ class Tree:
         """Whether a section of its job files has a key. section: with dots between what holds what."""
         options = [self._schema]
         for name in section.split("."):
-            there = json.dumps([option.get("properties", {}).get(name) for option in options])
+            schema = json.dumps([option.get("properties", {}).get(name) for option in options])
             # One, or null as well: what a key refers to by name is all that can have keys itself.
-            options = [self._schema["$defs"][name] for name in re.findall(r"#/\$defs/(\w+)", there)]
+            options = [
+                self._schema["$defs"][name] for name in re.findall(r"#/\$defs/(\w+)", schema)
+            ]
         return any(key in option.get("properties", {}) for option in options)
 
     def write_job(self, file: Path, text: str) -> Path:

@@ -69,9 +69,9 @@ def run(seed: int, size: int) -> Any:
 
 def find(effort: Effort) -> Finding:
     found = each(run, effort.seeds, [effort.of(2_000, 200_000, 2_000_000)])[:, 0]
-    said, error, inside, by_models = (found[:, at].T for at in range(4))
+    estimate, error, inside, by_models = (found[:, at].T for at in range(4))
     columns = [
-        [mean(values, 2) for values in each_fifth] for each_fifth in (said, error, by_models)
+        [mean(values, 2) for values in each_fifth] for each_fifth in (estimate, error, by_models)
     ]
     figure, [axes] = panels([""], "quintile of predictions", "log-odds, root mean square")
     headings = (

@@ -98,18 +98,18 @@ def run_poisoned(
     for window in range(round((end_s + lasts_s) / WINDOW_S)):
         seen = Observation.empty(COLUMNS)
         is_near = window * WINDOW_S > begin_s - 2 * WINDOW_S
-        looks = LOOKS if is_near else 1
-        for look in range(looks):
-            at_s = window * WINDOW_S + look * WINDOW_S / looks
+        checks = LOOKS if is_near else 1
+        for check in range(checks):
+            at_s = window * WINDOW_S + check * WINDOW_S / checks
             moment = stream.at(at_s / DAY_S)
             if begin_s <= at_s < end_s:
                 moment = POISONS[name](moment)
-            seen = seen.merged_with(stream.observe(moment, WINDOW_S / looks))
-            if look == looks - 1:
+            seen = seen.merged_with(stream.observe(moment, WINDOW_S / checks))
+            if check == checks - 1:
                 alarms = guard.close_window(first + window, seen)
             else:
-                alarms = guard.check_window(first + window, seen, (look + 1) / looks)
-            now_s = at_s + WINDOW_S / looks
+                alarms = guard.check_window(first + window, seen, (check + 1) / checks)
+            now_s = at_s + WINDOW_S / checks
             if alarms and now_s <= begin_s:
                 outcome.alarms += [(round(now_s / DAY_S, 3), alarm.figure) for alarm in alarms]
                 guard.accept_as_normal()

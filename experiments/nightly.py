@@ -79,9 +79,9 @@ def score_trilith(name: str, folder: Path) -> tuple[Any, float]:
 def score_lightgbm(name: str, folder: Path) -> tuple[Any, float]:
     """The same of LightGBM."""
     replay = data_file("../nightly/replay.py").resolve()
-    cpu_s, said = run([sys.executable, replay, name, "live", "retrain", folder], folder)
+    cpu_s, output = run([sys.executable, replay, name, "live", "retrain", folder], folder)
     return [
-        [float(word) for word in day.split()[1:]] for day in said.strip().splitlines()[1:-1]
+        [float(word) for word in day.split()[1:]] for day in output.strip().splitlines()[1:-1]
     ], cpu_s
 
 

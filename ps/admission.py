@@ -269,7 +269,7 @@ class AdmissionFilter:
             self.mark_all()
             return
         # A line of period 0 was never written.
-        here, there = max(self._clock[sketch.PERIOD] - 1, 1), other._clock[sketch.PERIOD] - 1
+        here, theirs = max(self._clock[sketch.PERIOD] - 1, 1), other._clock[sketch.PERIOD] - 1
         for begin in range(0, self._line_count, _COMPARED_LINES):
             part = slice(begin, min(begin + _COMPARED_LINES, self._line_count))
             mine, its = (
@@ -277,7 +277,7 @@ class AdmissionFilter:
                 other._cells_by_line[part].view(np.uint64),
             )
             differ = (mine != its).any(axis=1)
-            differ |= (self._line_periods[part] >= here) & (other._line_periods[part] < there)
+            differ |= (self._line_periods[part] >= here) & (other._line_periods[part] < theirs)
             octets = np.packbits(differ, bitorder="little")
             # Only the last chunk can end inside a word.
             octets = np.pad(octets, (0, -octets.size % (_WORD_BITS // 8)))

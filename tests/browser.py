@@ -59,15 +59,15 @@ def open_page(browser: Browser, url: str, look: Look = "light") -> Iterator[Page
     )
     context.set_default_timeout(TIMEOUT_MS)
     page = context.new_page()
-    said: list[str] = []
-    page.on("console", lambda message: said.append(f"{message.type}: {message.text}"))
-    page.on("pageerror", lambda error: said.append(f"error: {error}"))
+    messages: list[str] = []
+    page.on("console", lambda message: messages.append(f"{message.type}: {message.text}"))
+    page.on("pageerror", lambda error: messages.append(f"error: {error}"))
     requested: list[str] = []
     page.on("request", lambda request: requested.append(request.url))
     try:
         page.goto(url)
         yield page
-        assert said == []
+        assert messages == []
         origin = url.rstrip("/") if url.startswith("http") else url
         assert [url for url in requested if not url.startswith((origin, "data:", "blob:"))] == []
     finally:

@@ -60,9 +60,9 @@ def test_every_link_resolves_and_no_external_resources_are_loaded(site: Path) ->
                 assert tag == "a", (page, target)
             elif not target.startswith(("javascript:", "data:")):
                 path, anchor = urldefrag(unquote(target))
-                there = (page.parent / path).resolve() if path else page
-                assert there.exists(), (page, target)
-                assert not anchor or f'id="{anchor}"' in texts[there], (page, target)
+                linked = (page.parent / path).resolve() if path else page
+                assert linked.exists(), (page, target)
+                assert not anchor or f'id="{anchor}"' in texts[linked], (page, target)
 
 
 def test_api_reference_covers_all_public_names(site: Path) -> None:

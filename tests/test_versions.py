@@ -128,8 +128,8 @@ def test_both_commands_print_the_commit() -> None:
     if (ROOT / ".git").exists():
         assert commit == git(ROOT, "-c", "safe.directory=*", "rev-parse", "HEAD")[:8]
     for name, app in (("trilith", trilith), ("ps-admin", ps_admin)):
-        said = CliRunner().invoke(app, ["--version"]).output
-        assert said == f"{name} {version} (commit {commit or 'unknown'})\n"
+        output = CliRunner().invoke(app, ["--version"]).output
+        assert output == f"{name} {version} (commit {commit or 'unknown'})\n"
 
 
 def test_two_builds_of_the_same_sources_may_run_one_job(monkeypatch) -> None:
@@ -151,8 +151,8 @@ def test_a_wheel_has_its_version_its_commit_and_the_protos(tmp_path, monkeypatch
         packed.extractall(tmp_path / "site")
     monkeypatch.delenv("TRILITH_COMMIT")
     command = [sys.executable, "-m", "trilith", "--version"]
-    said = subprocess.check_output(command, cwd=tmp_path / "site", text=True)
-    assert said == f"trilith {RELEASE} (commit 0123abcd)\n"
+    output = subprocess.check_output(command, cwd=tmp_path / "site", text=True)
+    assert output == f"trilith {RELEASE} (commit 0123abcd)\n"
     protos = [file.relative_to(ROOT) for file in (ROOT / "proto").rglob("*.proto")]
     assert protos
     for file in protos:

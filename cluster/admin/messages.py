@@ -116,11 +116,11 @@ class ReportCodec:
 
     def to_dict(self, report: object) -> dict[str, Any]:
         """Return the message's fields as a dict, which protobuf also accepts for a nested message."""
-        said = dict(zip(self._names, self._values(report), strict=True))
+        fields = dict(zip(self._names, self._values(report), strict=True))
         for name, notify in self._field_encoders:
-            if said[name] is not None:
-                said[name] = notify(said[name])
-        return said
+            if fields[name] is not None:
+                fields[name] = notify(fields[name])
+        return fields
 
     def decode(self, message: Message) -> Any:
         values = dict(zip(self._names, self._values(message), strict=True))

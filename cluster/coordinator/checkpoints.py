@@ -353,10 +353,10 @@ class Checkpoints:
     def _wait_for_worker_state(self, heads: Mapping[int, Block]) -> None:
         job = self._job
         live, owned = job.ownership.live_workers(), job.ownership.partition_owners()
-        stood = {chain.shard: chain.positions for chain in self._store.chains}
+        stored = {chain.shard: chain.positions for chain in self._store.chains}
         moved: dict[str, int] = {}
         for shard, head in heads.items():
-            before = stood[shard]
+            before = stored[shard]
             # Workers may never report a partition whose position has not moved.
             moved |= {
                 partition: at

@@ -134,15 +134,15 @@ class LeaderElector:
     def candidates(self, shard: int, avoid: str | None = None) -> list[Candidate]:
         """Return the processes that could lead a shard. The process `avoid` is a last resort."""
         job = self._job
-        there = live_processes(job.fleet.instances(shard))
-        others = {name: process for name, process in there.items() if process.process != avoid}
-        for requested in (others, there) if len(others) < len(there) else (there,):
-            said = job.fanout.call_all(
+        live = live_processes(job.fleet.instances(shard))
+        others = {name: process for name, process in live.items() if process.process != avoid}
+        for requested in (others, live) if len(others) < len(live) else (live,):
+            replies = job.fanout.call_all(
                 "hello", requested, lambda _, process: process.instance.port.hello(), HELLO_S
             )
-            if said.results:
+            if replies.results:
                 break
-        found = [Candidate(there[name].instance, status) for name, status in said.results.items()]
+        found = [Candidate(live[name].instance, status) for name, status in replies.results.items()]
         # A fleet may not have noticed yet that a process has been replaced, or that it is gone.
         current = [
             candidate

@@ -83,8 +83,8 @@ class Members:
         """Forget and ignore the processes beyond these numbers. The metrics of removed workers are kept."""
         with self._changed:
             self._worker_count, self._replica_count = workers, replicas
-            self._workers = {n: heard for n, heard in self._workers.items() if n < workers}
-            self._replicas = {n: heard for n, heard in self._replicas.items() if n < replicas}
+            self._workers = {n: beat for n, beat in self._workers.items() if n < workers}
+            self._replicas = {n: beat for n, beat in self._replicas.items() if n < replicas}
 
     def record(self, report: WorkerHeartbeat) -> None:
         with self._changed:
@@ -100,8 +100,8 @@ class Members:
             self._changed.notify_all()
 
     def last_heartbeat(self, number: int) -> WorkerHeartbeat | None:
-        heard = self._workers.get(number)
-        return None if heard is None else heard[0]
+        beat = self._workers.get(number)
+        return None if beat is None else beat[0]
 
     def recent_heartbeats(self, seconds: float) -> dict[int, WorkerHeartbeat]:
         """Return the latest heartbeat of each worker that has sent one in the last `seconds`."""

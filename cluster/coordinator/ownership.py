@@ -357,12 +357,12 @@ def assign_partitions(
     least, more = divmod(len(known), len(kept))
     # The workers that already have the most partitions get the remainder.
     ranked = sorted(kept, key=lambda worker: (-len(kept[worker]), worker))
-    room = {worker: least + (rank < more) for rank, worker in enumerate(ranked)}
+    quota = {worker: least + (rank < more) for rank, worker in enumerate(ranked)}
     for worker, own in kept.items():
-        del own[room[worker] :]
+        del own[quota[worker] :]
     given = {partition for own in kept.values() for partition in own}
     homeless = sorted(known - given, reverse=True)
     for worker in sorted(kept):
-        while len(kept[worker]) < room[worker]:
+        while len(kept[worker]) < quota[worker]:
             kept[worker].append(homeless.pop())
     return {worker: tuple(sorted(own)) for worker, own in kept.items()}

@@ -140,16 +140,16 @@ class Supervisor:
     def poll_shards(self) -> None:
         """Poll every shard process for its status."""
         job = self._job
-        there = live_processes(
+        live = live_processes(
             instance for shard in range(job.shard_count) for instance in job.fleet.instances(shard)
         )
-        said = job.fanout.call_all(
-            "glance", there, lambda _, process: process.instance.port.hello(), _POLL_S
+        replies = job.fanout.call_all(
+            "glance", live, lambda _, process: process.instance.port.hello(), _POLL_S
         )
         fit = {
             name: status
-            for name, status in said.results.items()
-            if self._leadership.is_compatible(there[name].instance, status)
+            for name, status in replies.results.items()
+            if self._leadership.is_compatible(live[name].instance, status)
         }
         for name, status in fit.items():
             job.record(status)
@@ -157,7 +157,7 @@ class Supervisor:
                 forecast = self.memory.observe(status.status, job.clock.monotonic_s())
                 fit[name] = replace(status, status=forecast)
         # Keep the previous status of processes that did not respond.
-        late = {name: self.seen[name] for name in said.errors if name in self.seen}
+        late = {name: self.seen[name] for name in replies.errors if name in self.seen}
         self.seen = {**late, **fit}
         self._review_offsets(fit)
 
@@ -199,7 +199,7 @@ class Supervisor:
         if not suspected:
             return []
         has_standbys = all(len(self._job.fleet.instances(shard)) > 1 for shard in suspected)
-        said = self._job.fanout.call_all(
+        replies = self._job.fanout.call_all(
             "confirm that it leads",
             suspected,
             lambda _, leader: leader.instance.port.hello(),
@@ -208,7 +208,7 @@ class Supervisor:
         return [
             shard
             for shard, led in suspected.items()
-            if (status := said.results.get(shard)) is None
+            if (status := replies.results.get(shard)) is None
             or (status.process, status.role) != (led.process, "leading")
             or (status.shard, status.shards) != (shard, self._job.shard_count)
             or (status.cursor and status.cursor.generation) != led.leader.generation

@@ -137,11 +137,11 @@ class _MonitorThread:
 
     def current_status(self) -> Trainer | None:
         """Return the training job's last polled status, with the state "unknown" if the poll is too old."""
-        said, ago_s = self._last_status, self._clock.monotonic_s() - self._last_status_s
+        status, ago_s = self._last_status, self._clock.monotonic_s() - self._last_status_s
         if ago_s <= _UNANSWERED_S:
-            return said
-        said = said or Trainer(self._model.name, redact_url(self._model.store), "unknown")
-        return replace(said, state="unknown")
+            return status
+        status = status or Trainer(self._model.name, redact_url(self._model.store), "unknown")
+        return replace(status, state="unknown")
 
     def run(self, wait: Callable[[float], bool]) -> None:
         signs: TrainerLeaseMonitor | None = None

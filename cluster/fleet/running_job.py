@@ -145,10 +145,10 @@ class RunningJob:
             if now_s < self._tables_due_s:
                 return
             self._tables_due_s = now_s + shard_poll_interval_s(job.shard_count)
-            said = job.fanout.call_all(
+            replies = job.fanout.call_all(
                 "tables", leaders, lambda _, led: led.instance.port.tables(), _TABLES_S
             )
-            self._tables.update(said.results)
+            self._tables.update(replies.results)
             return
         for shard, led in leaders.items():
             with suppress(PsError):

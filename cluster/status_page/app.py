@@ -120,12 +120,12 @@ class StatusApp:
 
 def _parse_token(authorization: str) -> bytes:
     """Return the token of a Bearer header, or the password of a Basic header."""
-    scheme, _, said = authorization.partition(" ")
+    scheme, _, token = authorization.partition(" ")
     if scheme.lower() == "bearer":
-        return said.strip().encode(errors="replace")
+        return token.strip().encode(errors="replace")
     if scheme.lower() == "basic":
         try:
-            return base64.b64decode(said, validate=True).partition(b":")[2]
+            return base64.b64decode(token, validate=True).partition(b":")[2]
         except ValueError:
             return b""
     return b""

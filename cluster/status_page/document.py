@@ -34,7 +34,7 @@ def status_json(
     coarse: bool,
 ) -> bytes:
     """Encode the job's state and its metrics after `after_s` as JSON. `coarse` selects the one-day history."""
-    status, lately = job.status, history.lately
+    status, recent = job.status, history.lately
     found: dict[str, Any] = {
         "job": status.job,
         "model": status.model,
@@ -109,7 +109,7 @@ def status_json(
         "joined": None
         if job.joined is None
         else {**asdict(job.joined), "waiting": job.joined.waiting_count},
-        "lately": {"by_code": lately.by_code},
+        "lately": {"by_code": recent.by_code},
         "incidents": [asdict(incident) for incident in incidents.latest()],
         "latest": history.latest._asdict(),
         "history": _history_to_json(history.series(after_s, coarse=coarse)),

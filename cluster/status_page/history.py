@@ -135,11 +135,11 @@ class StatusHistory:
         known = {
             (replica.replica, replica.process): replica.counts.requests for replica in job.replicas
         }
-        heard = {replica for replica, _ in self._requests}
+        replicas = {replica for replica, _ in self._requests}
         new = [
             counts.since(self._requests.get((replica, process), RequestCounts()))
             for (replica, process), counts in known.items()
-            if replica in heard
+            if replica in replicas
         ]
         self._requests = known
         return summed(RequestCounts, new)

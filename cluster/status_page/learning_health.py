@@ -48,9 +48,9 @@ def learning_problems(job: JobSnapshot) -> Iterator[Problem]:
 
 def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
     served = summed(RequestCounts, (replica.counts.requests for replica in job.replicas))
-    lost, lately = served.dropped_impressions, job.lately.dropped_impressions
+    lost, recent = served.dropped_impressions, job.lately.dropped_impressions
     total = served.written_impressions + sum(lost.values())
-    yield from _dropped_record_problems("Replicas have", lost, total, lately)
+    yield from _dropped_record_problems("Replicas have", lost, total, recent)
     # The joiner's counts survive restarts, so they can span years.
     if job.joining and (now := job.joining.counts) and (earlier := job.joining.earlier):
         counts = {

@@ -250,10 +250,10 @@ def _verify_envelope(read: Read, size: int) -> tuple[bytes | memoryview, int, in
     expected = body_at + body_bytes + _CHECKSUM_BYTES
     if size != expected:
         raise CorruptBlockError(f"block has {size} bytes, but its header declares {expected}")
-    found, said = checksums(read, size)
-    if found != said:
+    found, stored = checksums(read, size)
+    if found != stored:
         raise CorruptBlockError(
-            f"block of {size} bytes has checksum {found.hex()}, expected {said.hex()}"
+            f"block of {size} bytes has checksum {found.hex()}, expected {stored.hex()}"
         )
     return read(_PRELUDE.size, header_bytes), body_at, flags
 

@@ -206,8 +206,8 @@ class DataService:
 
     def _check_token(self, context: grpc.ServicerContext) -> None:
         """Abort a call that lacks the right token. The comparison takes constant time."""
-        said = bearer_token(context.invocation_metadata())
-        if not hmac.compare_digest(said, self._token):
+        token = bearer_token(context.invocation_metadata())
+        if not hmac.compare_digest(token, self._token):
             context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token is wrong or missing")
 
 

@@ -45,8 +45,8 @@ class _IndexedRows:
         weights = self._missing.pull(fids)
         if len(self._fids):
             places = np.minimum(np.searchsorted(self._fids, fids), len(self._fids) - 1)
-            there = self._fids[places] == fids
-            weights[there] = self._weights[self._order[places[there]]]
+            present = self._fids[places] == fids
+            weights[present] = self._weights[self._order[places[present]]]
         return weights
 
 

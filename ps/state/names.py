@@ -112,8 +112,8 @@ def read_checkpoint_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[s
         rows, stored = np.zeros((len(wanted), _WIDTHS[table]), np.float32), tables.get(table)
         if stored is not None and stored.fids.size:
             places = np.minimum(np.searchsorted(stored.fids, wanted), stored.fids.size - 1)
-            there = stored.fids[places] == wanted
-            rows[there] = stored.weights[places[there]]
+            present = stored.fids[places] == wanted
+            rows[present] = stored.weights[places[present]]
         return rows
 
     if _FIRST not in tables:

@@ -210,11 +210,11 @@ class CheckpointCatalog:
             manifest = self.read(newest_first(known)[0])
         except (NoCheckpointError, CorruptFileError):
             return None
-        there = Inventory(
+        listed = Inventory(
             blocks=self._list_file_sizes(BLOCKS, block_name),
             bases=self._list_file_sizes(BASES, base_name),
         )
-        return None if there.missing_files(manifest) else manifest
+        return None if listed.missing_files(manifest) else manifest
 
     def _manifest_files(self) -> tuple[dict[str, FileInfo], dict[str, FileInfo]]:
         """List the manifest files and the snapshot files, by name."""
@@ -406,8 +406,8 @@ def _measure_chain(
     else:
         sizes = [inventory.blocks.get((chain.shard, at)) for at in added]
         _, size, missing = previous
-    there = [found for found in sizes if found is not None]
-    return chain, size + sum(there), missing + len(sizes) - len(there)
+    present = [found for found in sizes if found is not None]
+    return chain, size + sum(present), missing + len(sizes) - len(present)
 
 
 def _cursor_or_zero(name: str) -> Cursor:

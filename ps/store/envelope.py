@@ -63,13 +63,13 @@ def decode_record(kind: FileKind, data: bytes, name: str) -> object:
         raise CorruptFileError(
             name, f"the file is truncated: it has {len(data):,} of {whole:,} bytes"
         )
-    content, said = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
+    content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
     found = xxhash.xxh3_128_digest(content)
-    if found != said:
+    if found != checksum:
         raise CorruptFileError(
             name,
             f"the file is corrupt: its {len(data)} bytes have checksum {found.hex()}, expected "
-            f"{said.hex()}",
+            f"{checksum.hex()}",
         )
     if not is_known:
         raise ForeignFileError(name, version, VERSION)

@@ -184,8 +184,8 @@ class BoundedFilesystem:
 
     def _format_error(self, error: Exception) -> str:
         """Format a client's error as one short line, without credentials."""
-        said = " ".join(redact_text(str(error), *self._secrets).split())
-        return said if len(said) <= _SAID else f"{said[:_SAID]}…"
+        message = " ".join(redact_text(str(error), *self._secrets).split())
+        return message if len(message) <= _SAID else f"{message[:_SAID]}…"
 
     def _unavailable_error(
         self,

@@ -199,10 +199,10 @@ class RemoteLocation(Location):
         if not remote.has_atomic_put or not bucket:
             return "the location contains no files"
         try:
-            there = remote.call(".", "listed", lambda: remote.exists(bucket))
+            exists = remote.call(".", "listed", lambda: remote.exists(bucket))
         except StoreUnavailableError as error:
             return f"these credentials cannot list any files there ({error})"
-        if there:
+        if exists:
             return f"bucket {bucket} has no files at this path that these credentials can list"
         return f"bucket {bucket} does not exist or is not visible with these credentials"
 

@@ -77,7 +77,7 @@ def reshard_bases(
             on_progress(n_bytes, max(n_bytes, about_bytes))
 
     sizes = run_tasks(location, writes, on_written)
-    made = (ShardChain(shard, at, (), dict(there)) for shard, there in enumerate(places))
+    made = (ShardChain(shard, at, (), dict(offsets)) for shard, offsets in enumerate(places))
     return tuple(made), sum(sizes)
 
 

@@ -28,13 +28,13 @@ def create_snapshot(catalog: CheckpointCatalog, name: str, at: Cursor, *, now_us
     file = snapshot_file_name(name)
     snapshot = Snapshot(name, now_us, catalog.read(at))  # 1
     if not location.create(file, encode_snapshot(snapshot)):  # 2
-        there = decode_snapshot(location.read(file), file)
-        if there.manifest.at != at:
+        existing = decode_snapshot(location.read(file), file)
+        if existing.manifest.at != at:
             raise SpecError(
-                f"a snapshot {name!r} already exists, for checkpoint {there.manifest.at.epoch}; choose "
+                f"a snapshot {name!r} already exists, for checkpoint {existing.manifest.at.epoch}; choose "
                 "another name, or delete that snapshot"
             )
-        return there
+        return existing
     missing = catalog.take_inventory().missing_files(snapshot.manifest)  # 3
     if missing:
         location.delete([file])

@@ -205,8 +205,8 @@ class TableRows:
         if not self.policies.expires:
             return 0
         expired = int(self.arrays.counters[index.EXPIRED])
-        room = self.reserve_removals(min(budget_rows, self.used_rows))
-        _expire(self.arrays, self.layout, self.policies, int(budget_rows), room)
+        reserved = self.reserve_removals(min(budget_rows, self.used_rows))
+        _expire(self.arrays, self.layout, self.policies, int(budget_rows), reserved)
         if not self.with_state:
             self.arrays.counters[index.REMOVED] = 0
         return int(self.arrays.counters[index.EXPIRED]) - expired
@@ -234,8 +234,8 @@ class TableRows:
         if not fids.size:
             return 0
         before = len(self)
-        room = self.reserve_removals(fids.size)
-        expire.remove_rows(self.arrays, self.layout, fids, room)
+        reserved = self.reserve_removals(fids.size)
+        expire.remove_rows(self.arrays, self.layout, fids, reserved)
         if not self.with_state:
             self.arrays.counters[index.REMOVED] = 0
         return before - len(self)

@@ -151,13 +151,13 @@ class Table:
 
     def evidence(self, fids: U64) -> F32:
         """Return Optimizer.evidence() for uint64[n] feature IDs as float32[n], with 0 for a missing row."""
-        rows, optimizer, there = self._rows, self.spec.optimizer, self.contains(fids)
+        rows, optimizer, present = self._rows, self.spec.optimizer, self.contains(fids)
         # Pull one column of the optimizer state as if it were the weights.
         column = rows.layout.state_at + optimizer.evidence_column(self.spec.state_width)
         layout = rows.layout._replace(weights_at=column, width=1)
-        state, found = np.empty(there.sum(), np.float32), np.zeros(len(fids), np.float32)
-        _pull(rows.reading, layout, rows.policies, fids[there], state, *scratch())
-        found[there] = optimizer.evidence(state[:, None])
+        state, found = np.empty(present.sum(), np.float32), np.zeros(len(fids), np.float32)
+        _pull(rows.reading, layout, rows.policies, fids[present], state, *scratch())
+        found[present] = optimizer.evidence(state[:, None])
         return found
 
     def check(self, gradients: RowGradients, *, now_s: int = 0, with_state: bool = False) -> None:
@@ -199,11 +199,11 @@ class Table:
         if retentions is not None and not (rows.is_closed or retentions.any()):
             policies = self._zero_policies  # no initial weights are retained
         given = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
-        room = rows.capacity_rows, rows.reserve_removals(rows.max_removals(fids.size))
+        capacity = rows.capacity_rows, rows.reserve_removals(rows.max_removals(fids.size))
         if retentions is not None:
-            _merge_rows(*given, rows.epoch, for_kernel(retentions), *room, *self._scratch)
+            _merge_rows(*given, rows.epoch, for_kernel(retentions), *capacity, *self._scratch)
         elif (missing := self._update_existing_rows(fids, grads, counts, now_s)).size:
-            _push_missing(*given, rows.epoch, missing, missing.size, *room)
+            _push_missing(*given, rows.epoch, missing, missing.size, *capacity)
         return counters.item(index.ADMITTED) - admitted, counters.item(index.REJECTED) - rejected
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:

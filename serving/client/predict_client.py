@@ -62,10 +62,10 @@ class PredictClient(ServiceClient):
             receipts: Tell servers which responses were used, so that unused ones are not logged as impressions. Disable
                 this behind a proxy that spreads one connection over several servers.
         """
-        said = ClientToken(token)
+        bearer = ClientToken(token)
         super().__init__(
             targets,
-            lambda target, clock: Upstream(target, said, tls, clock, receipts=receipts),
+            lambda target, clock: Upstream(target, bearer, tls, clock, receipts=receipts),
             timeout_s=timeout_s,
             retry=retry,
             hedge_after_s=hedge_after_s,

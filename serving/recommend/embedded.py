@@ -211,10 +211,10 @@ class EmbeddingRetriever(Retriever):
             )
             # Recheck the filters, since the catalog may lag behind the replica.
             attributes = listed.attributes() if search.filters and names else {}
-            there = filter_mask(
+            eligible = filter_mask(
                 search.filters if names else (), attributes, np.ones(len(names), np.bool_)
             )
-            listed.rank(self._factoriser.shares, search, there, exposure, is_ranked=is_ranked)
+            listed.rank(self._factoriser.shares, search, eligible, exposure, is_ranked=is_ranked)
             yield listed
             failed = np.setdiff1d(fids[:searched], fids[listed.allowed])
             if (
@@ -235,9 +235,9 @@ class EmbeddingRetriever(Retriever):
             fids = found[np.sort(np.unique(found, return_index=True)[1])]
             fids = fids[~np.isin(fids, excluded)]
             names, whole = decode_names(fids, partial(read_rows, self._predictor.weights))
-            there = np.flatnonzero(whole)[:wanted]
-            if len(there) == wanted or len(found) < requested:
-                return fids[there], [names[at] for at in there.tolist()]
+            indices = np.flatnonzero(whole)[:wanted]
+            if len(indices) == wanted or len(found) < requested:
+                return fids[indices], [names[at] for at in indices.tolist()]
             requested *= 4
 
     def _names_to_fids(self, names: Sequence[str]) -> U64:

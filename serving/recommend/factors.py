@@ -199,8 +199,8 @@ class Factoriser:
 
     def _masked_inputs(self, batch: Batch, *, item: Bool, context: Bool) -> Inputs:
         """Return model inputs with the item or context masked out where `item` or `context` is False."""
-        there = np.where(self._own_inputs, item[:, None], context[:, None])
-        batch = replace(batch, dense=np.where(there, batch.dense, self._unknown_inputs))
+        present = np.where(self._own_inputs, item[:, None], context[:, None])
+        batch = replace(batch, dense=np.where(present, batch.dense, self._unknown_inputs))
         inputs, _ = self._predictor.inputs(batch, self._lookups)
         lookups, rows = {}, {}
         for table, lookup in inputs.lookups.items():

@@ -201,19 +201,19 @@ class CatalogKeeper:
     def _refresh_items(self, fids: U64) -> None:
         places = self.catalog.indices_of(fids)
         self._is_queued[places[(places >= 0) & (places < len(self._is_queued))]] = False
-        there = recommendable_mask(fids, self._weights)
+        eligible = recommendable_mask(fids, self._weights)
         if not self._has_warned and has_overlong_name(
-            fids[~there], partial(read_rows, self._weights)
+            fids[~eligible], partial(read_rows, self._weights)
         ):
             self._has_warned = True
             logger.warning(
                 "items with IDs longer than %d bytes are never recommended; use shorter IDs",
                 MOST_NAME_BYTES,
             )
-        self.catalog.remove(fids[~there])
-        if not there.any():
+        self.catalog.remove(fids[~eligible])
+        if not eligible.any():
             return
-        places = self.catalog.put(fids[there], self._factoriser.item_factors(fids[there]))
+        places = self.catalog.put(fids[eligible], self._factoriser.item_factors(fids[eligible]))
         self._moves += len(places)
         for groups in (self.groups, self._next_index):
             if groups is not None:

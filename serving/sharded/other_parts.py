@@ -68,12 +68,12 @@ class OtherParts:
         requested = []
         for part, client in enumerate(self._parts):
             if client is not None:
-                there = {
+                owned = {
                     name: route.fids[route.shard_slice(part)] for name, route in routes.items()
                 }
-                there = {name: wanted for name, wanted in there.items() if wanted.size}
-                if there:
-                    requested.append((part, client, there, client.begin_read(there)))
+                owned = {name: wanted for name, wanted in owned.items() if wanted.size}
+                if owned:
+                    requested.append((part, client, owned, client.begin_read(owned)))
         nothing = slice(0, 0)
         here = {
             name: route.fids[
@@ -91,17 +91,17 @@ class OtherParts:
             if self._own_part is not None:
                 rows[name][route.order[route.shard_slice(self._own_part)]] = found
         versions = [held.version]
-        for part, client, there, begun in requested:
+        for part, client, owned, begun in requested:
             try:
                 response = client.finish_read(begun)
             except PredictError as error:
                 raise _part_error(client, error) from error
             versions.append(response.version)
             for name, weights, missing in zip(
-                there, response.weights, response.unknown, strict=True
+                owned, response.weights, response.unknown, strict=True
             ):
                 route, into = routes[name], rows[name]
-                if len(weights) != there[name].size * into.shape[1] * into.itemsize:
+                if len(weights) != owned[name].size * into.shape[1] * into.itemsize:
                     raise ServingError(
                         f"the server for model part {client.part} returned rows of the wrong width for "
                         f"table {name!r}"

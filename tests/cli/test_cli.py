@@ -232,18 +232,18 @@ def test_training_resumes_from_its_store(tmp_path: Path) -> None:
         out = tmp_path / "figures.json"
         result = trilith("train", job, "--json", out, "--digest", *arguments)
         assert result.exit_code == 0, result.output
-        said.append(result.output)
+        messages.append(result.output)
         found: dict[str, Any] = json.loads(out.read_text(encoding="utf-8"))
         return found
 
-    said: list[str] = []
+    messages: list[str] = []
     job = write_job(tmp_path)
     whole = metrics()
     store = tmp_path / "store"
     part = metrics("--store", store, "--max-examples", 1_024)
     assert (part["examples"], part["examples_before"]) == (1_024, 0)
     found = metrics("--store", store)
-    resumed = re.search(rf"resumed at epoch (\d+), 1,024 examples, from {store}", said[-1])
+    resumed = re.search(rf"resumed at epoch (\d+), 1,024 examples, from {store}", messages[-1])
     assert resumed is not None
     assert (found["examples"], found["examples_before"]) == (2_000, 1_024)
     for name in ("digest", "auc", "log_loss", "windows", "rows", "event_ts_us"):

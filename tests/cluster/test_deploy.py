@@ -101,8 +101,8 @@ def test_compiling_process_is_live_but_not_ready_and_stops_on_sigterm(
         assert [web.status("/healthz"), web.status("/readyz")] == [200, 503]
         assert "starting" in web.send_unchecked("/v1/predict", ASKED).error[2]
         assert health_of(listen) == "NOT_SERVING"
-    ended, _, said = process.end(signal.SIGTERM)
-    assert (ended, "by SIGTERM while starting" in said) == (code, True)
+    ended, _, stderr = process.end(signal.SIGTERM)
+    assert (ended, "by SIGTERM while starting" in stderr) == (code, True)
     assert read_leases(open_location(str(tmp_path / "store")))[-1].released
 
 
@@ -131,13 +131,13 @@ def test_sighup_reloads_files_until_the_terminal_is_closed(tmp_path, monkeypatch
     monkeypatch.setattr(signals, "_has_terminal", lambda: bool(terminal))
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # tests may run under nohup
     try:
-        with signals.StopOnSignal(reloads=True) as heard:
+        with signals.StopOnSignal(reloads=True) as stop:
             signal.raise_signal(signal.SIGHUP)
             until(files.have_changed)
-            assert not heard.stop.is_set()
+            assert not stop.stop.is_set()
             terminal.clear()
             signal.raise_signal(signal.SIGHUP)
-            assert heard.stop.wait(DEADLINE_S)
+            assert stop.stop.wait(DEADLINE_S)
     finally:
         signal.signal(signal.SIGHUP, before)
 
@@ -250,8 +250,8 @@ def test_another_job_does_not_share_the_ports(start, tmp_path) -> None:
     serve = {"listen": f"127.0.0.1:{free_port()}", "sync_interval": "50ms"}
     job = write_job(tmp_path, serve=serve, store={"url": "store"})
     start("serve", job, "--wait", "--plain").wait_for("serving small on")
-    code, _, said = start("serve", job, "--wait", "--store", tmp_path / "other", "--plain").end()
-    assert (code, "another replica is serving there; change serve.listen" in said) == (1, True)
+    code, _, stderr = start("serve", job, "--wait", "--store", tmp_path / "other", "--plain").end()
+    assert (code, "another replica is serving there; change serve.listen" in stderr) == (1, True)
 
 
 @pytest.mark.parametrize(

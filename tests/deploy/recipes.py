@@ -99,14 +99,16 @@ def unit(instance: str) -> dict[str, str]:
 
 def systemd_recipe(instance: str) -> Recipe:
     """The release and the tokens are where docs/guides/deploy.md puts them."""
-    said = unit(instance)
+    settings = unit(instance)
     mounts = {
-        f"/var/lib/{said['StateDirectory']}": "state",
+        f"/var/lib/{settings['StateDirectory']}": "state",
         f"/opt/trilith/{instance}": "release",
         "/etc/trilith/secrets": "tokens",
-        **({"/tmp": "tmp"} if said["PrivateTmp"] == "yes" else {}),  # noqa: S108  # its own
+        **({"/tmp": "tmp"} if settings["PrivateTmp"] == "yes" else {}),  # noqa: S108  # its own
     }
     lines = re.findall(r"^Environment=(.*)", UNIT.read_text().replace("%i", instance), re.MULTILINE)
     environment = dict(assignment.split("=") for assignment in shlex.split(" ".join(lines)))
-    grace_s = float(said["TimeoutStopSec"])
-    return Recipe(shlex.split(said["ExecStart"]), mounts, grace_s, environment, said["User"])
+    grace_s = float(settings["TimeoutStopSec"])
+    return Recipe(
+        shlex.split(settings["ExecStart"]), mounts, grace_s, environment, settings["User"]
+    )

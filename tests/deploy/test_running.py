@@ -78,8 +78,8 @@ def test_compose_trains_a_model_from_scratch_that_outlives_the_container(site, t
     page = (ROOT / "docs" / "guides" / "deploy.md").read_text()
     curl = re.search(r"^curl .*?[^\\]$", page, re.DOTALL | re.MULTILINE)[0]
     (tmp_path / "secrets").symlink_to("tokens")
-    there = "nsenter", f"--net={first.machine.network}", "bash", "-c"
-    assert "probabilities" in image.output(*there, curl, cwd=tmp_path)
+    nsenter = "nsenter", f"--net={first.machine.network}", "bash", "-c"
+    assert "probabilities" in image.output(*nsenter, curl, cwd=tmp_path)
     click_until_first(first, "lamp")
     assert "shop" in first.run("ps-admin", "status").stdout
     assert first.stop() == 0, first.said
@@ -178,11 +178,11 @@ def test_ray_cluster_pods_train_and_serve(site) -> None:
     # The name of a pod does not come back, so what stays on one machine has to be on the head.
     assert f"accepting events on {head.machine.address}:" in head.said
     for port in objects("ray")["Service"]["spec"]["ports"]:
-        [there] = [pod.machine for pod in pods if is_open(pod.machine, port["port"])]
+        [machine] = [pod.machine for pod in pods if is_open(pod.machine, port["port"])]
         if port["name"].startswith("http"):
-            web = there.web(port=port["port"])
+            web = machine.web(port=port["port"])
             head.until(lambda web=web: web.status("/readyz") == 200)
-            click_until_first(head, "lamp", there, port["port"])
+            click_until_first(head, "lamp", machine, port["port"])
     assert "shop" in head.run("ps-admin", "status").stdout
     for pod in pods:
         missed = pod.run("sh", "-c", "grep -rh TRILITH_KERNELS= /tmp/ray/session_latest/logs/")

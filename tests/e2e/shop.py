@@ -25,8 +25,8 @@ FEATURES = [USER, ITEM, BRAND, PRICE, LOOK, BEFORE]
 
 
 def item_attributes(item: int) -> dict:
-    look = np.random.default_rng(item).normal(size=3).round(3).tolist()
-    return {"item": f"i{item}", "brand": f"b{item % 5}", "price": 1 + item % 40 / 4, "look": look}
+    vector = np.random.default_rng(item).normal(size=3).round(3).tolist()
+    return {"item": f"i{item}", "brand": f"b{item % 5}", "price": 1 + item % 40 / 4, "look": vector}
 
 
 def records(count: int = 1_500, items: int = ITEMS) -> list[dict]:

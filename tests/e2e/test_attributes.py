@@ -54,18 +54,18 @@ def stream(records: int = 900) -> list[tuple[int, Said]]:
     for _ in range(records):
         brand, price, weight = rng.integers(1, 99, 3).tolist()
         says = rng.random(3) < 0.3
-        said: Any = tuple(
+        attrs: Any = tuple(
             value if has else None
             for value, has in zip((brand, price / 4, weight / 2), says, strict=True)
         )
-        found.append((int(rng.integers(1, 40)), said))
+        found.append((int(rng.integers(1, 40)), attrs))
     return found
 
 
 def write_plan(folder: Path, shown: list[tuple[int, Said]], **changes: Any) -> Plan:
     lines = ["ts,user,item,brand,price,weight,clicked"]
-    for at, (item, said) in enumerate(shown):
-        own = ",".join("" if value is None else str(value) for value in said)
+    for at, (item, attrs) in enumerate(shown):
+        own = ",".join("" if value is None else str(value) for value in attrs)
         lines.append(f"{1_700_000_000 + 2 * at},{at % 7},{item},{own},{at % 2}")
     (folder / "log.csv").write_text("\n".join(lines), encoding="utf-8")
     settings: dict[str, Any] = {
@@ -82,9 +82,11 @@ def replayed(shown: list[tuple[int, Said]]) -> tuple[list[Said], dict[int, Said]
     """What each example has, and what is known in the end."""
     known: dict[int, Said] = {}
     seen = []
-    for item, said in shown:
+    for item, attrs in shown:
         before = known.get(item, NOTHING)
-        now: Any = tuple(old if new is None else new for old, new in zip(before, said, strict=True))
+        now: Any = tuple(
+            old if new is None else new for old, new in zip(before, attrs, strict=True)
+        )
         known[item] = now
         seen.append(now)
     return seen, known
@@ -124,8 +126,8 @@ def test_examples_get_the_latest_attributes_of_their_item(
         own = attributes_in(batch)
         seen.extend(own)
         users, both = batch.columns["user"].fids.tolist(), batch.columns["both"].fids.tolist()
-        for user, said, cross in zip(users, own, both, strict=True):
-            crossed.setdefault((user, said[:1]), set()).add(cross)
+        for user, attrs, cross in zip(users, own, both, strict=True):
+            crossed.setdefault((user, attrs[:1]), set()).add(cross)
         assert len(records.places) == len(own)
 
     shown = stream()
@@ -137,8 +139,8 @@ def test_examples_get_the_latest_attributes_of_their_item(
 
 
 def test_attribute_does_not_expire_while_its_item_is_seen(tmp_path: Path) -> None:
-    said, seen = (7, 2.0, 3.0), []
-    shown = [(1, said), (2, said), *[(1, NOTHING)] * 100, (2, NOTHING)]
+    attrs, seen = (7, 2.0, 3.0), []
+    shown = [(1, attrs), (2, attrs), *[(1, NOTHING)] * 100, (2, NOTHING)]
     features = [FEATURES[0], {**FEATURES[1], "ttl": "1m"}, *FEATURES[2:]]
     plan = write_plan(tmp_path, shown, features=features, train={"batch_size": 5})
     with LocalRun(
@@ -148,7 +150,7 @@ def test_attribute_does_not_expire_while_its_item_is_seen(tmp_path: Path) -> Non
         on_batch=lambda *of: seen.extend(attributes_in(of[1])),
     ) as run:
         run.run()
-    assert seen == expected([said] * 102 + [NOTHING])
+    assert seen == expected([attrs] * 102 + [NOTHING])
 
 
 def test_request_gets_the_latest_attributes_unless_it_overrides_them(

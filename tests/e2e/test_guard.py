@@ -182,9 +182,9 @@ def test_predictions_are_held_during_bad_data_and_after_a_restart(tmp_path: Path
         learn(run, source, GOOD)
         assert np.array_equal(served_probabilities(run), held)
 
-    said: list[str] = []
-    assert open_checkpoint(plan, plan.store_url, None, said.append).manifest.at.epoch == epoch
-    assert "last good checkpoint" in said[0]
+    messages: list[str] = []
+    assert open_checkpoint(plan, plan.store_url, None, messages.append).manifest.at.epoch == epoch
+    assert "last good checkpoint" in messages[0]
 
     with running(plan) as run:  # which begins with all that was learned
         assert until_held(run) == epoch

@@ -84,14 +84,14 @@ def second_as_timestamp(second: int) -> str:
 
 
 def run_job(job: Path, **options: Any) -> tuple[RunProgress, Positions, list[str]]:
-    said: list[str] = []
+    messages: list[str] = []
     plan = resolve_plan(load_job(job), **options)
-    with LocalRun(plan, clock=SystemClock(), serve=False, notify=said.append) as run:
+    with LocalRun(plan, clock=SystemClock(), serve=False, notify=messages.append) as run:
         progress = run.run(threading.Event())
         [led] = run.coordinator.job.leaders.by_shard().values()
         status = led.instance.port.hello().status
     assert status is not None
-    return progress, dict(status.positions), said
+    return progress, dict(status.positions), messages
 
 
 @pytest.mark.system
@@ -112,12 +112,12 @@ def test_each_event_is_trained_on_from_either_history_or_the_live_stream(
     job = write(
         tmp_path, stages={"history": PAST, **stages}, train={"workers": 2, "active_workers": "all"}
     )
-    progress, positions, said = run_job(job)
+    progress, positions, messages = run_job(job)
     assert progress.examples == examples
     assert progress.finished
     assert progress.history is None
     assert current_stage(positions) == "live"
-    assert "the history is finished; continuing with the live stream" in said
+    assert "the history is finished; continuing with the live stream" in messages
 
 
 class Watched:

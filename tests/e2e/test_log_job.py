@@ -81,9 +81,9 @@ def test_a_model_learns_the_same_through_the_events_service(tmp_path: Path) -> N
     with EventsServer(tmp_path / "events") as server:
         for chunk in source.read(source.partitions()[0], 0):
             server.streams.stream("clicks").append(chunk.columns)
-        there = resolve_plan(load_job(file), events_at=server.address)
-        assert isinstance(there.source, ServedLogSource)
-        with LocalRun(there, clock=ManualClock(), serve=False) as run:
+        remote = resolve_plan(load_job(file), events_at=server.address)
+        assert isinstance(remote.source, ServedLogSource)
+        with LocalRun(remote, clock=ManualClock(), serve=False) as run:
             found = result(run, run.run())
     assert found["examples"] == 3_000
     assert found == run_job(file)

@@ -116,10 +116,10 @@ def begin(wheel: Path, tmp_path: Path) -> Iterator[Callable[..., Cluster]]:
 def status_of(cluster: Cluster, store: Path) -> str:
     """What `ps-admin status` says once a replica has something to answer with."""
     for _ in range(ASKED):
-        said = cluster.ray("exec", f"ps-admin status --json --target {store}", deadline_s=200.0)
-        if said.code == 0 and re.search(r'"ready":\s*true', said.output):
-            return said.output
-    raise AssertionError(said.output)
+        output = cluster.ray("exec", f"ps-admin status --json --target {store}", deadline_s=200.0)
+        if output.code == 0 and re.search(r'"ready":\s*true', output.output):
+            return output.output
+    raise AssertionError(output.output)
 
 
 @pytest.mark.slow

@@ -157,18 +157,18 @@ def test_repeats_can_be_turned_on_and_off(tmp_path):
 
 
 def test_a_server_uses_guest_ids_and_finds_new_items_by_vector_and_by_shelf(tmp_path):
-    looks = np.random.default_rng(0).normal(size=(21, 8))
-    looks = np.vstack([looks, looks[5] + 0.01])
+    vectors = np.random.default_rng(0).normal(size=(21, 8))
+    vectors = np.vstack([vectors, vectors[5] + 0.01])
     rows = [(user, "", item) for user, item in WALKS] + [("", "c", 5), ("", "", 21)]
     lines = [
-        f"{user},{cookie},{item},s{item % 16},{' '.join(map(str, looks[item]))},{1_700_000_000 + at}"
+        f"{user},{cookie},{item},s{item % 16},{' '.join(map(str, vectors[item]))},{1_700_000_000 + at}"
         for at, (user, cookie, item) in enumerate(rows)
     ]
     (tmp_path / "events.csv").write_text(
         "\n".join(["user,cookie,item,shelf,look,time", *lines, ""])
     )
-    look = {"name": "look", "kind": "vector", "size": 8, "attribute_of": "item"}
-    job = job_of(tmp_path, {"guest": "cookie"}, features=[USER, COOKIE, ITEM, SHELF, look])
+    feature = {"name": "look", "kind": "vector", "size": 8, "attribute_of": "item"}
+    job = job_of(tmp_path, {"guest": "cookie"}, features=[USER, COOKIE, ITEM, SHELF, feature])
     with (
         serving(resolve_plan(load_job(job))) as run,
         PredictClient(run.addresses, timeout_s=60.0) as client,

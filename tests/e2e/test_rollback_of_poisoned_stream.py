@@ -172,8 +172,8 @@ def served_probabilities(addresses: Sequence[str]) -> F32:
     user = {"user_id": 3, "user_segment": 1, "user_age": 31.0, "user_interests": [4, 5]}
     items = [{"item_id": item, "item_price": 2.5} for item in range(20)]
     assert set(user) < set(FEATURES.columns)
-    said = []
+    scores = []
     for address in addresses:
         with PredictClient(address, timeout_s=60.0) as client:
-            said.append(client.predict(user, items).probabilities)  # type: ignore[arg-type]
-    return np.array(said)
+            scores.append(client.predict(user, items).probabilities)  # type: ignore[arg-type]
+    return np.array(scores)

@@ -57,8 +57,8 @@ def test_token_grants_access_to_one_service_and_no_secret_leaks(tmp_path: Path) 
     sections["serve"] |= {"sync_interval": "100ms", "impressions": {"item": "item_id"}}
     sections["events"]["other_streams"] = ["impressions"]
     file = write_job(tmp_path, **sections, store={"url": "kept"})
-    with (tmp_path / "said.txt").open("wb") as said:
-        output = said.fileno()
+    with (tmp_path / "said.txt").open("wb") as log:
+        output = log.fileno()
         process = start_with_descriptors(
             (0, output, output), "trilith.cli", "serve", file, "--plain", **job.environment
         )

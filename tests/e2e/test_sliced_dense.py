@@ -154,12 +154,12 @@ def test_store_of_an_earlier_release_is_scored_and_sliced_on_resume(
     release, slice_from, tmp_path
 ) -> None:
     whole, sliced = tmp_path / "whole", tmp_path / "sliced"
-    said = extract_release(release, whole)["deepfm"]
+    expected = extract_release(release, whole)["deepfm"]
     shutil.copytree(whole, sliced)
     released.run_train(whole, "deepfm")
     slice_from(16)
     scores = released.scores(sliced, "deepfm", "ask.jsonl")
-    assert scores == pytest.approx(said["probabilities"], abs=1e-6)
+    assert scores == pytest.approx(expected["probabilities"], abs=1e-6)
     released.run_train(sliced, "deepfm")
     released.verify(sliced / "stores" / "deepfm")
     assert sliced_in(sliced / "stores" / "deepfm")

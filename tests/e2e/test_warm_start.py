@@ -47,11 +47,11 @@ def plan_of(store: Path, **changes: Any) -> Plan:
 
 def warm_start_job(store: Path, other: Path, **changes: Any) -> list[str]:
     """Begin a new model with the other one's, and learn nothing; what was said."""
-    said: list[str] = []
+    messages: list[str] = []
     plan = plan_of(store, init_from={"store": str(other)}, **changes)
-    with LocalRun(plan, clock=ManualClock(1), serve=False, notify=said.append):
+    with LocalRun(plan, clock=ManualClock(1), serve=False, notify=messages.append):
         pass
-    return said
+    return messages
 
 
 def stored_rows(store: Path) -> tuple[dict[str, TableDelta], Block]:
@@ -76,8 +76,8 @@ def learned(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_same_job_copies_everything_except_the_stream_position(
     learned: Path, tmp_path: Path
 ) -> None:
-    said = warm_start_job(tmp_path / "new", learned)
-    assert said == [
+    messages = warm_start_job(tmp_path / "new", learned)
+    assert messages == [
         f"starting from checkpoint {CheckpointCatalog(open_location(str(learned))).newest_cursor().epoch} of {learned}"
     ]
     (before, old), (after, new) = stored_rows(learned), stored_rows(tmp_path / "new")
@@ -106,8 +106,8 @@ def test_different_optimizer_keeps_the_weights_and_resets_its_state(
     learned: Path, tmp_path: Path
 ) -> None:
     ftrl = {"kind": "ftrl", "alpha": 0.1, "beta": 1.0}
-    said = warm_start_job(tmp_path / "new", learned, tables={"default": {"optimizer": ftrl}})
-    assert any("state reset: default: the optimizer is ftrl in the job" in s for s in said)
+    messages = warm_start_job(tmp_path / "new", learned, tables={"default": {"optimizer": ftrl}})
+    assert any("state reset: default: the optimizer is ftrl in the job" in s for s in messages)
     before, after = stored_rows(learned)[0]["default"], stored_rows(tmp_path / "new")[0]["default"]
     np.testing.assert_array_equal(before.weights, after.weights)
     np.testing.assert_allclose(after.state[:, :5], -10 * after.weights, rtol=1e-6)
@@ -118,8 +118,8 @@ def test_changed_or_removed_features_are_reported_and_the_rest_are_copied(
     learned: Path, tmp_path: Path
 ) -> None:
     by_comma, kept = {**TAGS, "separator": ","}, {**USER, "ttl": "1h"}
-    said = warm_start_job(tmp_path / "new", learned, features=[by_comma, kept, AGE])
-    assert [line for line in said if "starting from" not in line] == [
+    messages = warm_start_job(tmp_path / "new", learned, features=[by_comma, kept, AGE])
+    assert [line for line in messages if "starting from" not in line] == [
         "reset: tags: separator is ',' in the job, '|' in the store",
         "not copied, because the job does not have them: item",
         "changed settings for user: kept 3600 s, all admitted; previously kept for ever, all admitted",
@@ -131,8 +131,8 @@ def test_changed_or_removed_features_are_reported_and_the_rest_are_copied(
 
 
 def test_changed_dimensions_are_reinitialized(learned: Path, tmp_path: Path) -> None:
-    said = warm_start_job(tmp_path / "new", learned, model={**DEEP, "dim": 6})
-    assert "reset: default: a row has 7 weights in the job, 5 in the store" in said
+    messages = warm_start_job(tmp_path / "new", learned, model={**DEEP, "dim": 6})
+    assert "reset: default: a row has 7 weights in the job, 5 in the store" in messages
     rows, header = stored_rows(tmp_path / "new")
     assert rows == {}
     assert {"mlp.0.weight", "mlp.0.bias"} - header.dense.keys() == {"mlp.0.weight"}

@@ -98,8 +98,8 @@ class Appending:
         return found
 
     def _begin(self, listen: str) -> tuple[BaseProcess, str]:
-        here, there = _processes.Pipe(duplex=False)
-        process = _processes.Process(target=serve, args=(self._folder, listen, there), daemon=True)
+        here, child = _processes.Pipe(duplex=False)
+        process = _processes.Process(target=serve, args=(self._folder, listen, child), daemon=True)
         process.start()
         assert here.poll(_START_S), "the service did not start"
         return process, here.recv()

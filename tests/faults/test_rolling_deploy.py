@@ -170,8 +170,8 @@ def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, start, record
         for _ in range(DEPLOYS):
             new = start("serve", job, "--wait", "--plain")
             new.wait_for("serving counts on .*, from its checkpoints")
-            code, _, said = old.end(signal.SIGTERM)
-            assert (code, "Traceback" in said) == (0, False), said
+            code, _, stderr = old.end(signal.SIGTERM)
+            assert (code, "Traceback" in stderr) == (0, False), stderr
             new.wait_for(r"serving counts on \S+; Ctrl-C")
             wait_learning()
             old = new

@@ -110,16 +110,16 @@ def test_a_job_with_precompiled_kernels_compiles_nothing(
     folder = shutil.copytree(tmp_path / "made", tmp_path / "kernels", copy_function=shutil.copyfile)
     shutil.rmtree(tmp_path / "made")
     files = sorted(folder.iterdir())
-    said, cache = tmp_path / "said", tmp_path / "cache"
+    log, cache = tmp_path / "said", tmp_path / "cache"
     environment = {"TRILITH_KERNELS": str(folder), "NUMBA_CACHE_DIR": str(cache)}
     if is_image:  # it must also work with another installation of Trilith
         ignored = shutil.ignore_patterns("__pycache__")
         shutil.copytree(ROOT / "trilith", tmp_path / "lib" / "trilith", ignore=ignored)
         environment["PYTHONPATH"] = str(tmp_path / "lib")
     for _ in range(2 if is_image else 1):  # the second run resumes from the store
-        with served(job, said, **environment) as (web, client):
+        with served(job, log, **environment) as (web, client):
             until(lambda: show_and_click(web, client), "items are recommended")
-        assert "TRILITH_KERNELS" not in said.read_text()
+        assert "TRILITH_KERNELS" not in log.read_text()
     assert CheckpointCatalog(open_location(str(tmp_path / "store"))).newest_intact().holds_model
     # If numba had compiled a kernel, it would have created the cache folder.
     assert not cache.exists()
@@ -171,5 +171,5 @@ def test_exit_codes_for_an_invalid_job_and_an_unwritable_folder(start, tmp_path)
     job = write_job(tmp_path, model={"kind": "forest"})
     code, out, _ = start("warm-up", job, "--json").end()
     assert (code, json.loads(out)["error"]) == (2, "JobFileError")
-    code, _, said = start("warm-up", "--out", job / "kernels").end()
-    assert (code, "cannot write to" in said) == (1, True)
+    code, _, stderr = start("warm-up", "--out", job / "kernels").end()
+    assert (code, "cannot write to" in stderr) == (1, True)

@@ -54,16 +54,16 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def run_on(plan: Plan, reset: tuple[str, ...] = ()) -> list[str]:
     """Train to the end of the stream, and return the logged messages."""
-    said: list[str] = []
+    messages: list[str] = []
     with LocalRun(
         plan,
         clock=ManualClock(1),
         serve=False,
-        notify=said.append,
+        notify=messages.append,
         resume_from=ResumeSpec(reset=reset),
     ) as run:
         run.run(threading.Event())
-    return said
+    return messages
 
 
 def with_changes(name: str, **changes: Any) -> list[dict[str, Any]]:
@@ -193,8 +193,8 @@ def test_changing_a_dcn_from_stacked_to_parallel_is_rejected(tmp_path: Path) -> 
 def test_a_job_resumes_after_some_features_are_reset(tmp_path: Path) -> None:
     run_on(plan_of(tmp_path, FEATURES))
     changed = with_changes("age", scale=100)
-    said = run_on(plan_of(tmp_path, changed), reset=("age", "user"))
-    assert any(", and reset age, user" in line for line in said)
+    messages = run_on(plan_of(tmp_path, changed), reset=("age", "user"))
+    assert any(", and reset age, user" in line for line in messages)
     assert check_plan(plan_of(tmp_path, changed), ResumeSpec()).changes == ()
     with pytest.raises(SpecError, match="cannot reset 'ages'"):
         check_plan(plan_of(tmp_path, changed), ResumeSpec(reset=("ages",)))

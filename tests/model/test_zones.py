@@ -33,13 +33,13 @@ SECOND_US = 1_000_000
     times_s=st.lists(st.integers(0, (1 << 32) - 1), min_size=1, max_size=20),
 )
 def test_local_time_conversion_matches_zoneinfo(name: str, times_s: list[int]) -> None:
-    zone, there = load_zone(name), ZoneInfo(name)
-    local = [datetime.fromtimestamp(time, there).replace(tzinfo=None) for time in times_s]
+    zone, expected = load_zone(name), ZoneInfo(name)
+    local = [datetime.fromtimestamp(time, expected).replace(tzinfo=None) for time in times_s]
     seconds = [round((when - datetime(1970, 1, 1)).total_seconds()) for when in local]  # noqa: DTZ001
     shown = zone.to_local_us(np.array(times_s) * SECOND_US)
     assert shown.tolist() == [second * SECOND_US for second in seconds]
     # An hour that clocks repeat is its first run.
-    back = [round(when.replace(tzinfo=there).timestamp()) * SECOND_US for when in local]
+    back = [round(when.replace(tzinfo=expected).timestamp()) * SECOND_US for when in local]
     assert zone.to_utc_us(shown).tolist() == back
 
 

@@ -20,8 +20,8 @@ VARIABLE = {"staleness_s", "generation", "epoch", "message"}
 def extract_release(release: str, folder: Path) -> dict[str, Any]:
     """Extract an archive into the folder, and return the results that the release reported."""
     shutil.unpack_archive(Path(__file__).with_name(f"{release}.zip"), folder)
-    said: dict[str, Any] = json.loads((folder / "said.json").read_text())
-    return said
+    expected: dict[str, Any] = json.loads((folder / "said.json").read_text())
+    return expected
 
 
 def records_of(stream: Path) -> list[dict[str, Any]]:

@@ -123,14 +123,14 @@ def make_store(folder: Path, name: str) -> dict[str, Any]:
     for upto in (LEARNED // 4, LEARNED // 2, LEARNED):  # Each run writes a checkpoint.
         source.write_text("".join(lines[: 1 + upto]))
         report = train(folder, file, "--digest")
-    said = {key: report[key] for key in ("examples", "rows", "digest", "auc", "log_loss")}
+    expected = {key: report[key] for key in ("examples", "rows", "digest", "auc", "log_loss")}
     with served(folder, file) as retry:
         predict = ("trilith", "predict", "-c", "ask.jsonl", "-t", address, "--json")
         response = json.loads(retry(lambda: run(folder, *predict)))
         if name == "logistic":
             run(folder, "ps-admin", "snapshot", "create", "launch", "-t", job["store"]["url"])
     source.write_text("".join(lines))
-    return {**said, "probabilities": response["probabilities"]}
+    return {**expected, "probabilities": response["probabilities"]}
 
 
 def make_loop(folder: Path) -> dict[str, Any]:
@@ -183,15 +183,15 @@ def make_delayed(folder: Path) -> dict[str, Any]:
     with copy_of(folder) as copy:
         train(copy, job, "--predictions", "served.csv")
         waiting = take_probabilities(copy / "served.csv")[: LEARNED - report["examples"]]
-    said = {key: report[key] for key in ("examples", "log_loss")}
-    return {**said, "waiting": waiting, "probabilities": score(folder, job, "ask.jsonl")}
+    expected = {key: report[key] for key in ("examples", "log_loss")}
+    return {**expected, "waiting": waiting, "probabilities": score(folder, job, "ask.jsonl")}
 
 
 def make_models(folder: Path, records: list[dict[str, Any]]) -> dict[str, Any]:
     """Save and pickle each Model. Return its results at that point and after further training."""
     import trilith
 
-    said, module = {}, folder / "released_features.py"
+    expected, module = {}, folder / "released_features.py"
     module.write_text(models.FEATURES_MODULE)
     write_pickle(folder, "untrained", trilith.Model(**models.MODELS["ids"]))
     for name, arguments in models.MODELS.items():
@@ -205,9 +205,9 @@ def make_models(folder: Path, records: list[dict[str, Any]]) -> dict[str, Any]:
             digest = train(copy, "job.yaml", "--digest")["digest"]
         saved = models.model_results(model, records)
         resumed = models.model_results(model.partial_fit(records[models.TRAINED :]), records)
-        said[name] = {"digest": digest, "saved": saved, "resumed": resumed}
+        expected[name] = {"digest": digest, "saved": saved, "resumed": resumed}
     module.unlink()
-    return said
+    return expected
 
 
 def make_estimator(folder: Path, name: str, records: list[dict[str, Any]]) -> dict[str, Any]:
@@ -314,22 +314,22 @@ def main(release: str) -> None:
         if "commit" in version and (release not in version or "changed" in version):
             sys.exit(f"this Python runs {version}; install an unchanged checkout of {release}")
         (folder / "ask.jsonl").write_text(jobs.scored_requests())
-        said = {store: make_store(folder, store) for store in stores}
+        expected = {store: make_store(folder, store) for store in stores}
         with patch("socket.gethostname", return_value=_HOST):
             if "stateful" in stores:
-                said["loop"] = make_stateful_loop(folder)
+                expected["loop"] = make_stateful_loop(folder)
                 record_http(folder)
             elif "logistic" in stores:
-                said["loop"] = make_loop(folder)
+                expected["loop"] = make_loop(folder)
             elif release == "cf08d55":
-                said |= make_cf08d55(folder)
+                expected |= make_cf08d55(folder)
         for unneeded in [*folder.glob("runs"), *folder.rglob("__pycache__")]:
             shutil.rmtree(unneeded)
         for definition in list(folder.rglob("model.definition")):
             anonymize_definition(folder, definition.parent)
         # This file holds the address of the stopped events service, which tests must not contact.
         (folder / "events" / ".service").unlink(missing_ok=True)
-        (folder / "said.json").write_text(json.dumps(said, indent=1))
+        (folder / "said.json").write_text(json.dumps(expected, indent=1))
         check_anonymous(folder)
         shutil.make_archive(str(HERE / release), "zip", folder)
 

@@ -80,14 +80,14 @@ def test_released_store_serves_the_same_predictions_and_resumes(
 ) -> None:
     if name == "torch":
         pytest.importorskip("torch", reason="the extra torch is not installed")
-    said = extract_release(release, tmp_path)[name]
+    expected = extract_release(release, tmp_path)[name]
     verify(tmp_path / "stores" / name)
-    assert scores(tmp_path, name, "ask.jsonl") == pytest.approx(said["probabilities"], abs=1e-6)
+    assert scores(tmp_path, name, "ask.jsonl") == pytest.approx(expected["probabilities"], abs=1e-6)
     as_written = run_train(tmp_path, name, "--max-examples", LEARNED, "--digest")
     compared = {"examples", "rows", "auc", "log_loss"}
     if release != "146bcbb":  # whose digest was another function of the same rows
         compared.add("digest")
-    assert {key: as_written[key] for key in compared} == {key: said[key] for key in compared}
+    assert {key: as_written[key] for key in compared} == {key: expected[key] for key in compared}
     gone_on = run_train(tmp_path, name)
     assert (gone_on["examples_before"], gone_on["examples"]) == (LEARNED, RECORDED)
     assert gone_on["quarantined"] == 0
@@ -131,24 +131,24 @@ def test_released_events_resume_joining_and_training_at_the_saved_position(
     tmp_path: Path,
 ) -> None:
     """A click may come after the upgrade, or have come before its impression's window ends after it."""
-    said = extract_release("5e68cc3", tmp_path)["loop"]
-    assert said["examples"] + said["waiting"] == 60
+    expected = extract_release("5e68cc3", tmp_path)["loop"]
+    assert expected["examples"] + expected["waiting"] == 60
     with LogStreams(tmp_path / "events", SystemClock()) as streams:
         for name, records in events_between(60, 90).items():
             streams.stream(name).append(pa.RecordBatch.from_pylist(records))
-    finish_loop(tmp_path, said["examples"])
+    finish_loop(tmp_path, expected["examples"])
 
 
 @pytest.mark.parametrize("release", ["499ec90", "cf08d55"])
 def test_released_loop_store_serves_the_same_predictions_and_resumes(
     release: str, tmp_path: Path
 ) -> None:
-    said = extract_release(release, tmp_path)["loop"]
+    expected = extract_release(release, tmp_path)["loop"]
     verify(tmp_path / "stores" / "loop")
     found = scores(tmp_path, "loop", "ask-loop.jsonl")
-    assert found == pytest.approx(said["probabilities"], abs=1e-6)
+    assert found == pytest.approx(expected["probabilities"], abs=1e-6)
     resumed = run_train(tmp_path, "loop")
-    assert resumed["examples_before"] == resumed["examples"] == said["examples"]
+    assert resumed["examples_before"] == resumed["examples"] == expected["examples"]
 
 
 def test_a_released_loop_with_statistics_and_histories_counts_each_event_once(
@@ -190,15 +190,15 @@ def test_packed_statistics_in_a_released_log_and_joiner_reach_the_examples(tmp_p
 
 
 def test_pending_labels_in_a_released_store_get_the_served_predictions(tmp_path: Path) -> None:
-    said = extract_release("cf08d55", tmp_path)["delayed"]
+    expected = extract_release("cf08d55", tmp_path)["delayed"]
     verify(tmp_path / "stores" / "delayed")
     found = scores(tmp_path, "delayed", "ask.jsonl")
-    assert found == pytest.approx(said["probabilities"], abs=1e-6)
+    assert found == pytest.approx(expected["probabilities"], abs=1e-6)
     resumed = run_train(tmp_path, "delayed", "--predictions", tmp_path / "served.csv")
-    assert (resumed["examples_before"], resumed["examples"]) == (said["examples"], RECORDED)
+    assert (resumed["examples_before"], resumed["examples"]) == (expected["examples"], RECORDED)
     assert resumed["quarantined"] == 0
     served = [float(row["probability"]) for row in rows(tmp_path / "served.csv")]
-    assert served[: len(said["waiting"])] == pytest.approx(said["waiting"], abs=1e-6)
+    assert served[: len(expected["waiting"])] == pytest.approx(expected["waiting"], abs=1e-6)
     verify(tmp_path / "stores" / "delayed")
 
 
@@ -232,8 +232,10 @@ def test_a_released_store_resumes_with_its_old_recipe(
 
 
 def test_a_released_store_opens_without_its_job_file(tmp_path: Path) -> None:
-    said = extract_release("cf08d55", tmp_path)["delayed"]
+    expected = extract_release("cf08d55", tmp_path)["delayed"]
     (tmp_path / "delayed.yaml").unlink()
     model = trilith.load(tmp_path / "stores" / "delayed")
-    assert model.metrics["log_loss"] == said["log_loss"]
-    assert model.predict(tmp_path / "ask.jsonl") == pytest.approx(said["probabilities"], abs=1e-6)
+    assert model.metrics["log_loss"] == expected["log_loss"]
+    assert model.predict(tmp_path / "ask.jsonl") == pytest.approx(
+        expected["probabilities"], abs=1e-6
+    )

@@ -14,17 +14,17 @@ pytestmark = pytest.mark.system
 
 @pytest.mark.parametrize("form", ["state_dict", "module"])
 def test_released_embeddings_load_and_resume(form, tmp_path):
-    said = extract_release("cf08d55", tmp_path)["embeddings"]
+    expected = extract_release("cf08d55", tmp_path)["embeddings"]
     modules = saved = torch.load(tmp_path / "torch" / f"{form}.pt", weights_only=form != "module")
     if form == "state_dict":
         modules = new_modules(seed=2)  # New IDs must use the saved seed instead.
         modules.load_state_dict(saved)
-    assert exported(modules) == said["saved"]
+    assert exported(modules) == expected["saved"]
 
     optimizer = new_optimizer(modules)
     optimizer.load_state_dict(torch.load(tmp_path / "torch" / "optimizer.pt"))
     train(modules, optimizer, AFTER)
-    assert_matches(exported(modules), said["resumed"], form)
+    assert_matches(exported(modules), expected["resumed"], form)
 
     again = new_modules(seed=3)
     again.load_state_dict(modules.state_dict())

@@ -19,11 +19,11 @@ LINES = (Path(__file__).parent / "messages.jsonl").read_text(encoding="utf-8").s
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: json.loads(line)[0])
 def test_released_messages_decode_and_encode_unchanged(line: str) -> None:
-    name, sent, said = json.loads(line)
+    name, sent, expected = json.loads(line)
     kind: Any = getattr(reports, name, None) or getattr(status, name)
     report = to_report(kind, getattr(pb, name).FromString(bytes.fromhex(sent)))
     found = json.loads(json.dumps(asdict(report)))
-    assert _without_new_fields(found, said) == said
+    assert _without_new_fields(found, expected) == expected
     again = to_message(getattr(pb, name), report)
     assert again.SerializeToString(deterministic=True).hex() == sent
 

@@ -193,7 +193,7 @@ def test_history_of_a_long_run_stays_bounded_and_evenly_spaced() -> None:
     history = RunHistory()
     for second in range(100_000):
         history.record(progress_at(float(second)))
-    times = [look.elapsed_s for look in history.samples]
+    times = [sample.elapsed_s for sample in history.samples]
     assert 300 <= len(times) <= 600
     assert len({after - before for before, after in pairwise(times)}) == 1
     assert times[0] == 0

@@ -244,8 +244,8 @@ def test_next_pull_and_previous_push_overlap_with_computation() -> None:
     def met(batch: int) -> bool:
         """While batch n computes, the rows of the next come to be asked for, its own push not begun."""
         with changed:
-            there = changed.wait_for(lambda: client.pulls >= min(batch + 2, 10), TIMEOUT_S)
-        return there and client.begun == batch
+            reached = changed.wait_for(lambda: client.pulls >= min(batch + 2, 10), TIMEOUT_S)
+        return reached and client.begun == batch
 
     batches = prepared(*[records(n * 20, (n + 1) * 20) for n in range(10)])
     outcomes = run(learner_of(Meeting(met), client, 1), batches)

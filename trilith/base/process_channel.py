@@ -114,12 +114,12 @@ class ProcessChannel:
     def receive(self) -> tuple[Any, list[int]]:
         """Return the next value and file descriptors (the caller closes them). Raises EOFError if closed."""
         try:
-            said, files, _, _ = socket.recv_fds(
+            data, files, _, _ = socket.recv_fds(
                 self._end, 1, MOST_FILES + 1, socket.MSG_CMSG_CLOEXEC
             )
         except ConnectionError as error:
             raise EOFError from error
-        if not said:
+        if not data:
             raise EOFError
         parcel, *others = files
         try:

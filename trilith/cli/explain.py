@@ -208,7 +208,7 @@ def _display_values(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dic
     from trilith.cli.predict import format_value
 
     features = {feature.name: feature for feature in plan.examples.features.features}
-    there = {**example, **_computed_features(plan, example)}
+    values = {**example, **_computed_features(plan, example)}
 
     def display_value(name: str) -> str:
         feature = features[name]
@@ -218,7 +218,7 @@ def _display_values(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dic
         without = "now" if feature.reads == "time" else "from the stream"
         unsaid = "missing" if feature.attribute_of is None else "last known value"
         return (
-            " × ".join(format_value(there.get(name)) or unsaid for name in feature.columns)
+            " × ".join(format_value(values.get(name)) or unsaid for name in feature.columns)
             or without
         )
 

@@ -71,8 +71,8 @@ def print_load_results(
     warning = next(
         (step.load.warning for step in steps if not step.holds and step.load.warning), ""
     )
-    if said := warning or chosen.load.warning:
-        typer.echo(said, err=True)
+    if message := warning or chosen.load.warning:
+        typer.echo(message, err=True)
 
 
 def _ramp_table(steps: Sequence[RampStep]) -> Table:

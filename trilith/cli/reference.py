@@ -63,9 +63,9 @@ def _lookup_lines(parts: Sequence[ReferenceSection], wanted: str) -> Iterator[st
         for kinds, several in part.keys.items()
         for key in several
     ]
-    there = [entry for entry in keys if _matches_path(_key_path(entry[0], entry[2]), wanted)]
+    present = [entry for entry in keys if _matches_path(_key_path(entry[0], entry[2]), wanted)]
     for place, (part, kinds, key) in enumerate(
-        there or [entry for entry in keys if entry[2].name == wanted]
+        present or [entry for entry in keys if entry[2].name == wanted]
     ):
         yield from [""] if place else []
         yield from _key_lines(part, kinds, key, _display_path(_key_path(part, key)))

@@ -132,13 +132,13 @@ def _require_tune_extra() -> None:
 
 def _check_output_path(job_file: Path, target: Path) -> None:
     # Unlike Path.resolve(), this tolerates symlink loops.
-    there, own = (Path(os.path.realpath(path)) for path in (target, job_file))
-    if there.parent != own.parent:
+    resolved, own = (Path(os.path.realpath(path)) for path in (target, job_file))
+    if resolved.parent != own.parent:
         raise RunError(
             f"{target} is not in the job file's folder, so its relative paths would break; write it "
             "next to the job file, and move it afterward"
         )
-    if there == own:
+    if resolved == own:
         raise RunError(f"the output {target} is the job file itself; change --out")
 
 

@@ -97,8 +97,8 @@ def explain(
     at_once = max(1, _AT_ONCE // ((n + 1) * masked.occurrences))
     for begin in range(0, len(places), at_once):
         some = places[begin : begin + at_once]
-        there = some[:, None, :] < np.arange(n + 1)[None, :, None]
-        moves = np.diff(masked.logits(there.reshape(-1, n)).reshape(-1, n + 1))
+        mask = some[:, None, :] < np.arange(n + 1)[None, :, None]
+        moves = np.diff(masked.logits(mask.reshape(-1, n)).reshape(-1, n + 1))
         total += np.take_along_axis(moves, some, axis=1).sum(axis=0)
     total /= 2 * orders
     return Explanation(

@@ -80,7 +80,7 @@ def iter_batches(
     if stop is not None and begin >= stop:
         return
     parts: list[MicroBatch] = []
-    room = 0.0
+    space = 0.0
     try:
         for piece in pieces:
             if piece is None:
@@ -93,15 +93,15 @@ def iter_batches(
             at, last = 0, piece.end - first if stop is None else min(piece.end, stop) - first
             while at < last:
                 if not parts:
-                    room = size = size_at(first + at)
-                upto = min(int(np.searchsorted(before, before[at] + room, "right")) - 1, last)
+                    space = size = size_at(first + at)
+                upto = min(int(np.searchsorted(before, before[at] + space, "right")) - 1, last)
                 if upto == at and not parts:
                     upto += 1
                 if sizes is None and not parts:
                     count = min(at_once * batch_size, last - at) // size
                     if count > 1 and size_at(first + at + (count - 1) * size) == size:
                         upto = at + count * size
-                room -= float(before[upto] - before[at])
+                space -= float(before[upto] - before[at])
                 if first + upto < piece.end:
                     head, rest = rest.split_at(first + upto)
                 else:
@@ -109,7 +109,7 @@ def iter_batches(
                 if upto > at:
                     parts.append(head)
                 at = upto
-                if room <= 0 or at < last or first + at == stop:
+                if space <= 0 or at < last or first + at == stop:
                     yield concat_micro_batches(parts)
                     parts = []
             if first + at == stop:

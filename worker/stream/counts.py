@@ -95,8 +95,8 @@ class Counting:
             )
             for known, values, rows, order, at in filter(None, found or self._schedules(span)):
                 part = slice(*known.searchsorted([span.begin, span.end]))
-                _, here, there = np.intersect1d(offsets[own], known[part], return_indices=True)
-                weights[:, own[here]] = values[:, part][:, there]
+                _, here, theirs = np.intersect1d(offsets[own], known[part], return_indices=True)
+                weights[:, own[here]] = values[:, part][:, theirs]
                 more.append(
                     select_rows(rows, order[slice(*at.searchsorted([span.begin, span.end]))])
                 )

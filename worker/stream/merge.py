@@ -120,16 +120,16 @@ def _refill(
 ) -> list[_Buffer]:
     """Refill the partitions' empty read buffers, and return the partitions that have not ended."""
     budget = max(1, waiting_records // max(1, len(active) - most_open))
-    room = most_open - sum(reading.is_open for reading in active)
+    slots = most_open - sum(reading.is_open for reading in active)
     filled = []
     for reading in active:
         was_open = reading.is_open
         try:
-            if reading.fill(None if was_open or room > 0 else budget):
+            if reading.fill(None if was_open or slots > 0 else budget):
                 filled.append(reading)
         except SourceError as error:
             failures.append(error)
-        room -= reading.is_open - was_open
+        slots -= reading.is_open - was_open
     return filled
 
 

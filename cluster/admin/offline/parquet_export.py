@@ -97,10 +97,10 @@ def export_parquet(
     `beside` maps the names of extra files to their contents. model.json is written last, so a folder without
     it is incomplete. Raises SpecError if the folder is not empty, or StoreError.
     """
-    there = destination.list()
-    if there:
+    existing = destination.list()
+    if existing:
         raise SpecError(
-            f"{destination.url} is not empty: it has {there[0].name}; give a new folder"
+            f"{destination.url} is not empty: it has {existing[0].name}; give a new folder"
         )
     reader = CheckpointReader(source, manifest)
     files = table_file_names(manifest)

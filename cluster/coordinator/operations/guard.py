@@ -176,13 +176,13 @@ class PublishingGuard:
         live: dict[Hashable, WorkerHeartbeat] = {}
         now_s = job.clock.monotonic_s()
         passed_s, self._polled_s = now_s - self._polled_s, now_s
-        heard = job.members.recent_heartbeats(_SILENT_S + heartbeat_s(job.fleet.workers))
+        beats = job.members.recent_heartbeats(_SILENT_S + heartbeat_s(job.fleet.workers))
         for worker, heartbeat in job.members.worker_heartbeats().items():
             if heartbeat.observed is None:
                 continue
             source = heartbeat.process, heartbeat.generation
             self._windows.record(source, heartbeat.observed)
-            if heartbeat.phase == "learning" and worker in heard:
+            if heartbeat.phase == "learning" and worker in beats:
                 live[source] = heartbeat
                 self._windows.add_idle_time(source, passed_s)
         return live

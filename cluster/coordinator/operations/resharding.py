@@ -73,7 +73,7 @@ def reshard(
     job, supervisor = coordinator.job, coordinator.supervisor
     _validate_reshard(coordinator, shards, is_detour=is_detour)
     job.fleet.describe_capacity(shards)
-    there = _running_shard_count(job)
+    current = _running_shard_count(job)
     supervisor.cancel_retirement()
     try:
         job.fleet.resize(shards, _ROOM_S, requested)  # 1
@@ -83,7 +83,7 @@ def reshard(
             return _reshard(coordinator, *checked, requested)
     except BaseException:
         if job.shard_count != shards:
-            job.fleet.retire(max(there, job.shard_count))
+            job.fleet.retire(max(current, job.shard_count))
         raise
     finally:
         supervisor.retire()  # 9

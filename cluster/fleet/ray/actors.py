@@ -117,8 +117,8 @@ def kill_hung_actor(actor: ActorHandle, name: str) -> None:
     process = live_actors().get(name)
     ray.kill(actor, no_restart=False)
     if process is not None:
-        there = NodeAffinitySchedulingStrategy(process.node_id, soft=False)
-        _kill_task().options(scheduling_strategy=there).remote(process.pid)
+        affinity = NodeAffinitySchedulingStrategy(process.node_id, soft=False)
+        _kill_task().options(scheduling_strategy=affinity).remote(process.pid)
 
 
 @cache

@@ -48,20 +48,22 @@ class Machine:
         return {name: amount - self.held.get(name, 0.0) for name, amount in self.total.items()}
 
 
-def can_place(rooms: Sequence[PlacementRequest], free: Sequence[Mapping[str, float]]) -> bool:
+def can_place(requests: Sequence[PlacementRequest], free: Sequence[Mapping[str, float]]) -> bool:
     """Return whether the placement groups fit into the machines' free resources."""
-    return not unplaceable(rooms, [], {str(number): machine for number, machine in enumerate(free)})
+    return not unplaceable(
+        requests, [], {str(number): machine for number, machine in enumerate(free)}
+    )
 
 
 def placement_wait_reason(
-    rooms: Sequence[PlacementRequest], machines: Sequence[Machine], *, may_grow: bool
+    requests: Sequence[PlacementRequest], machines: Sequence[Machine], *, may_grow: bool
 ) -> str | None:
     """Return "" if the placement groups fit now, None if they never will, or else a reason to wait."""
-    if can_place(rooms, [machine.free for machine in machines]):
+    if can_place(requests, [machine.free for machine in machines]):
         return ""
     if may_grow:
         return "the cluster's autoscaler may add machines"
-    if can_place(rooms, [machine.resources_for_others() for machine in machines]):
+    if can_place(requests, [machine.resources_for_others() for machine in machines]):
         return "other jobs hold the missing resources and may release them"
     return None
 
@@ -124,7 +126,7 @@ def placement_difficulty(room: PlacementRequest) -> tuple[float, ...]:
 
 
 def unplaceable(
-    rooms: Sequence[PlacementRequest],
+    requests: Sequence[PlacementRequest],
     beside: Sequence[tuple[str | None, str, ResourcesSection]],
     free: Mapping[str, Mapping[str, float]],
 ) -> list[PlacementRequest]:
@@ -137,20 +139,20 @@ def unplaceable(
     wishes = [
         (node, PlacementRequest("", what, needs, 1, "preferred")) for node, what, needs in beside
     ]
-    wishes += [(None, room) for room in rooms]
+    wishes += [(None, request) for request in requests]
     wishes.sort(key=lambda wish: (wish[0] is not None, placement_difficulty(wish[1])), reverse=True)
     missing = []
-    for only, room in wishes:
+    for only, request in wishes:
         allowed = [node for node in left if only in (None, node)]
-        for bundle in room.bundles:
+        for bundle in request.bundles:
             times, node = max(
                 ((count_fitting(left[node], bundle), node) for node in allowed), default=(0, "")
             )
             if times < 1:
-                missing.append(room)
+                missing.append(request)
                 break
             left[node] |= {name: left[node][name] - amount for name, amount in bundle.items()}
-            if room.apart == "required":
+            if request.apart == "required":
                 allowed.remove(node)
     return missing
 
@@ -182,7 +184,7 @@ def has_autoscaled_nodes(status: Mapping[str, Any]) -> bool:
 def check_capacity(
     job: str,
     what: str,
-    rooms: Sequence[PlacementRequest],
+    requests: Sequence[PlacementRequest],
     beside: Sequence[tuple[str, ResourcesSection]],
 ) -> str:
     """Return "" if the groups for more `what` fit now, or a reason to wait. Raises JobBusyError otherwise.
@@ -190,21 +192,21 @@ def check_capacity(
     `beside` lists what the job holds outside its placement groups, with the node IDs.
     """
     machines = list_machines(job, beside)
-    is_short = not can_place(rooms, [machine.free for machine in machines])
-    awaited = placement_wait_reason(rooms, machines, may_grow=is_short and can_autoscale())
+    is_short = not can_place(requests, [machine.free for machine in machines])
+    awaited = placement_wait_reason(requests, machines, may_grow=is_short and can_autoscale())
     if awaited is None:
         raise JobBusyError(
             f"the cluster has no capacity for more {what}, so nothing was changed; needed: "
-            f"{describe_requests(rooms)}; {describe_free()}. Add machines, remove workers or replicas first "
+            f"{describe_requests(requests)}; {describe_free()}. Add machines, remove workers or replicas first "
             "(ps-admin scale), or restart the job with lower cluster.resources or fewer standbys"
         )
     return awaited
 
 
-def describe_requests(rooms: Sequence[PlacementRequest]) -> str:
-    rooms = merge_requests(rooms)
-    more = f"; {len(rooms) - _LISTED} more such" if len(rooms) > _LISTED else ""
-    return "; ".join(map(str, rooms[:_LISTED])) + more
+def describe_requests(requests: Sequence[PlacementRequest]) -> str:
+    requests = merge_requests(requests)
+    more = f"; {len(requests) - _LISTED} more such" if len(requests) > _LISTED else ""
+    return "; ".join(map(str, requests[:_LISTED])) + more
 
 
 def describe_free() -> str:

@@ -143,8 +143,8 @@ def _hosts_to_probe(address: str, host: str) -> list[str]:
     """Return the hosts to probe: `host`, and the address that Ray uses in its place if `host` is loopback."""
     if address.startswith(_CLIENT):
         return [host]
-    meant = internals.resolved_host(host)
-    return [host] if meant == host else [host, meant]
+    resolved = internals.resolved_host(host)
+    return [host] if resolved == host else [host, resolved]
 
 
 def _describe_expected_service(address: str) -> str:

@@ -175,9 +175,9 @@ class CoordinatorActor:
         """
         self._followers.record(follower, ended=self._result is not None)
         running = self._running
-        said = tuple(self._messages[seen if process == self._process else 0 :])
+        messages = tuple(self._messages[seen if process == self._process else 0 :])
         if running is None:
-            return JobPoll(self._process, self._step, said, failure=self._failure)
+            return JobPoll(self._process, self._step, messages, failure=self._failure)
         coordinator = running.coordinator
         ended = coordinator.is_finished
         progress, stages = self._recent_progress(running, ended=ended)
@@ -185,7 +185,7 @@ class CoordinatorActor:
         return JobPoll(
             process=self._process,
             step=self._step,
-            said=said,
+            said=messages,
             progress=progress,
             ended=ended,
             failure=self._failure or _job_failure(coordinator),

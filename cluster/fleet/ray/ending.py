@@ -46,9 +46,9 @@ def kill_job_actors(
         pause.wait(_POLL_S)
     last = max((replica.number for replica in but), default=-1)
     needed = {name for name, numbers in replica_groups(job).items() if numbers.start <= last}
-    rooms = [name for name in job_groups(job) if name not in needed]
-    release_groups(job, rooms)
-    if not wait_released(rooms, clock):
+    groups = [name for name in job_groups(job) if name not in needed]
+    release_groups(job, groups)
+    if not wait_released(groups, clock):
         raise RunError(f"resources of {job} are still reserved; inspect them with: ray status")
 
 
@@ -76,12 +76,12 @@ def remove_surplus_actors(job: str, workers: int, replicas: int, clock: Clock) -
     prefix = member_name(job, "worker-")
     # A worker and its group have the same name, and either may exist without the other.
     of_workers = {name for name in job_groups(job) + actor_names(job) if name.startswith(prefix)}
-    rooms = [name for name in of_workers if int(name.removeprefix(prefix)) >= workers]
-    for name in rooms:
+    groups = [name for name in of_workers if int(name.removeprefix(prefix)) >= workers]
+    for name in groups:
         kill_actor(name)
-    rooms += [name for name, numbers in replica_groups(job).items() if numbers.start >= replicas]
-    release_groups(job, rooms)
-    wait_released(rooms, clock)
+    groups += [name for name, numbers in replica_groups(job).items() if numbers.start >= replicas]
+    release_groups(job, groups)
+    wait_released(groups, clock)
 
 
 def _is_accepting_events(job: str) -> bool:

@@ -247,7 +247,7 @@ class _JobLauncher:
 
         name, cluster, clock = plan.name, plan.cluster, self.clock
         num_cpus = cluster.resources.coordinator.num_cpus + sum(
-            room.needs.num_cpus * room.processes for room in job_placements(name, cluster)
+            request.needs.num_cpus * request.processes for request in job_placements(name, cluster)
         )
         try:
             if events is not None:

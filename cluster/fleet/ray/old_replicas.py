@@ -117,9 +117,9 @@ class ReplicaTakeover:
                 return
             old = find_replicas(self._name, but_run=self._run)
             retire_replicas(old)
-            rooms = replica_groups(self._name).items()
+            groups = replica_groups(self._name).items()
             release_groups(
-                self._name, [name for name, of in rooms if of.start >= job.fleet.replicas]
+                self._name, [name for name, of in groups if of.start >= job.fleet.replicas]
             )
         self._notify(
             f"the new replicas have taken over, and {len(old)} old replica(s) have stopped"
@@ -130,15 +130,17 @@ class ReplicaTakeover:
         late_s = self._clock.monotonic_s() + job.plan.cluster.start_timeout_s
         reported: set[int] = set()
         while not self._closed.wait(_POLL_S):
-            heard = {heartbeat.replica: heartbeat.status for heartbeat in replica_heartbeats(job)}
+            statuses = {
+                heartbeat.replica: heartbeat.status for heartbeat in replica_heartbeats(job)
+            }
             serving = {
-                number for number, status in heard.items() if status.ready and status.address
+                number for number, status in statuses.items() if status.ready and status.address
             }
             missing = set(range(job.fleet.replicas)) - serving
             if not missing:
                 return
             for number in sorted(missing - reported):
-                status = heard.get(number)
+                status = statuses.get(number)
                 fault = None if status is None else status.last_error
                 if (status and status.ready and fault) or self._clock.monotonic_s() >= late_s:
                     reported.add(number)

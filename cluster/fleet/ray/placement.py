@@ -96,8 +96,8 @@ def job_placements(
 
     `plan.replicas` must be set. Replicas in `kept`, the result of replica_groups(), need no new group.
     """
-    rooms = [shard_placement(job, plan, shard) for shard in range(plan.shards)]
-    return rooms + worker_placements(job, plan) + replica_placements(job, plan, kept or {})
+    requests = [shard_placement(job, plan, shard) for shard in range(plan.shards)]
+    return requests + worker_placements(job, plan) + replica_placements(job, plan, kept or {})
 
 
 def worker_placements(job: str, plan: ClusterSection) -> list[PlacementRequest]:
@@ -119,10 +119,12 @@ def replica_placements(
     return [PlacementRequest(name, what, needs, 1, "preferred") for name in names]
 
 
-def merge_requests(rooms: Sequence[PlacementRequest]) -> list[PlacementRequest]:
+def merge_requests(requests: Sequence[PlacementRequest]) -> list[PlacementRequest]:
     """Merge the requests for the same kind of process, for messages."""
-    kinds = (list(same) for _, same in groupby(rooms, key=lambda room: room.what))
-    return [replace(same[0], processes=sum(room.processes for room in same)) for same in kinds]
+    kinds = (list(same) for _, same in groupby(requests, key=lambda room: room.what))
+    return [
+        replace(same[0], processes=sum(request.processes for request in same)) for same in kinds
+    ]
 
 
 def replica_groups(job: str) -> dict[str, range]:
@@ -161,7 +163,7 @@ def has_group(name: str) -> bool:
 
 
 def reserve_groups(
-    rooms: Sequence[PlacementRequest],
+    requests: Sequence[PlacementRequest],
     timeout_s: float,
     notify: Callable[[str], None],
     clock: Clock | None = None,
@@ -175,17 +177,20 @@ def reserve_groups(
     pending groups, and may raise to end the wait.
     """
     clock = clock or SystemClock()
-    there = _all_group_names()
+    existing = _all_group_names()
     groups: list[tuple[PlacementRequest, PlacementGroup]] = []
-    if rooms and rooms[0].preferred_node is not None:
-        _wait_for_preferred(rooms[0], clock)
+    if requests and requests[0].preferred_node is not None:
+        _wait_for_preferred(requests[0], clock)
     try:
-        for room in rooms:
-            if room.name not in there:
+        for request in requests:
+            if request.name not in existing:
                 group = placement_group(
-                    room.bundles, name=room.name, lifetime="detached", **_strategy_options(room)
+                    request.bundles,
+                    name=request.name,
+                    lifetime="detached",
+                    **_strategy_options(request),
                 )
-                groups.append((room, group))
+                groups.append((request, group))
         _wait_for_groups(groups, timeout_s, notify, clock, num_cpus, on_wait)
     except BaseException:
         for _, group in groups:
@@ -224,13 +229,13 @@ def _wait_for_groups(
     waiting, reported = list(groups), False
     while waiting:
         waited_s = clock.monotonic_s() - began_s
-        missing = merge_requests([room for room, _ in waiting])
+        missing = merge_requests([request for request, _ in waiting])
         if waited_s >= timeout_s:
-            wanted = [str(room) for room in missing]
+            wanted = [str(request) for request in missing]
             raise ClusterTooSmallError(timeout_s, wanted, free_resources(), num_cpus)
         if waited_s >= _NOTIFY_AFTER_S and not reported:
             reported = True
-            names = ", ".join(room.what for room in missing)
+            names = ", ".join(request.what for request in missing)
             notify(f"waiting up to {timeout_s:g} s for resources for {names}")
         if on_wait is not None:
             on_wait(missing)

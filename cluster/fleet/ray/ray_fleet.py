@@ -176,12 +176,12 @@ class RayFleet:
         return instances[shard] if shard < len(instances) else ()
 
     def describe_capacity(self, shards: int) -> str | None:
-        rooms = self._new_shard_placements(shards)
-        if rooms and (
-            awaited := check_capacity(self._job, "shards", rooms, self._ungrouped_resources())
+        requests = self._new_shard_placements(shards)
+        if requests and (
+            awaited := check_capacity(self._job, "shards", requests, self._ungrouped_resources())
         ):
-            return f"there is no capacity yet for {describe_requests(rooms)}; {describe_free()}; {awaited}"
-        return f"there is capacity for {describe_requests(rooms)}" if rooms else None
+            return f"there is no capacity yet for {describe_requests(requests)}; {describe_free()}; {awaited}"
+        return f"there is capacity for {describe_requests(requests)}" if requests else None
 
     def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
         with self._lock:
@@ -221,9 +221,9 @@ class RayFleet:
             )
         with self._scale_lock:
             save_counts(self.workers, self.replicas)  # so that a successor cleans up after a crash
-            rooms = worker_placements(job, plan)[self.workers :]
-            rooms += replica_placements(job, plan, replica_groups(job))
-            self._reserve("processes", rooms, deadline_s, requested)
+            requests = worker_placements(job, plan)[self.workers :]
+            requests += replica_placements(job, plan, replica_groups(job))
+            self._reserve("processes", requests, deadline_s, requested)
         all_workers = self._workers + self._new_workers(range(self.workers, workers))
         all_replicas = self._replicas + self._new_replicas(range(self.replicas, replicas))
         added = all_workers[self.workers :] + all_replicas[self.replicas :]
@@ -280,10 +280,16 @@ class RayFleet:
         return self._watch.wait_for_change(timeout_s)
 
     def _reserve(
-        self, what: str, rooms: list[PlacementRequest], deadline_s: float, requested: WaitReporter
+        self,
+        what: str,
+        requests: list[PlacementRequest],
+        deadline_s: float,
+        requested: WaitReporter,
     ) -> None:
         awaited = (
-            check_capacity(self._job, what, rooms, self._ungrouped_resources()) if rooms else ""
+            check_capacity(self._job, what, requests, self._ungrouped_resources())
+            if requests
+            else ""
         )
 
         def on_wait(missing: Sequence[PlacementRequest]) -> None:
@@ -291,7 +297,9 @@ class RayFleet:
             requested.report_waiting(f"resources for {describe_requests(missing)}", now)
 
         try:
-            self._spreader.reserve(rooms, deadline_s, lambda _: None, self._clock, on_wait=on_wait)
+            self._spreader.reserve(
+                requests, deadline_s, lambda _: None, self._clock, on_wait=on_wait
+            )
         except ClusterTooSmallError as error:
             raise JobBusyError(f"cannot add {what}: {error}") from error
 
@@ -322,12 +330,12 @@ class RayFleet:
             remove_surplus_actors(self._job, self.workers, self.replicas, self._clock)
 
     def _new_shard_placements(self, shards: int) -> list[PlacementRequest]:
-        there = set(job_groups(self._job))
-        rooms = [
+        existing = set(job_groups(self._job))
+        requests = [
             shard_placement(self._job, self._plan, shard)
             for shard in range(len(self._instances), shards)
         ]
-        return [room for room in rooms if room.name not in there]
+        return [request for request in requests if request.name not in existing]
 
     def _ungrouped_resources(self) -> list[tuple[str, ResourcesSection]]:
         held = []
@@ -358,7 +366,7 @@ class RayFleet:
 
     def _add_shards(self, shards: int) -> None:
         for shard in range(len(self._instances), shards):
-            room = shard_group_name(self._job, shard)
+            group = shard_group_name(self._job, shard)
             instances = tuple(
                 ActorInstance(
                     self._watched_actor(
@@ -366,7 +374,7 @@ class RayFleet:
                         self._factory.shard_actor_spec,
                         instance_name(shard, instance),
                         self._plan.resources.shard,
-                        room,
+                        group,
                         instance,
                     ),
                     self._rows_bytes,
@@ -384,19 +392,19 @@ class RayFleet:
         ]
 
     def _new_replicas(self, numbers: range) -> list[WatchedActor]:
-        rooms = replica_groups(self._job)
-        return [self._watched_replica(number, rooms) for number in numbers]
+        groups = replica_groups(self._job)
+        return [self._watched_replica(number, groups) for number in numbers]
 
-    def _watched_replica(self, number: int, rooms: Mapping[str, range]) -> WatchedActor:
+    def _watched_replica(self, number: int, groups: Mapping[str, range]) -> WatchedActor:
         job, run = self._job, self._factory.run
         places = (
-            (room, numbers.index(number)) for room, numbers in rooms.items() if number in numbers
+            (group, numbers.index(number)) for group, numbers in groups.items() if number in numbers
         )
-        room, bundle = next(places, (replica_group_name(job, 0), number))
+        group, bundle = next(places, (replica_group_name(job, 0), number))
         needs = ResourcesSection(num_cpus=0) if run else self._plan.resources.replica
         name, actor = f"replica-{number}", replica_name(job, number, run)
         return self._watched_actor(
-            name, self._factory.replica_spec, number, needs, room, bundle, actor
+            name, self._factory.replica_spec, number, needs, group, bundle, actor
         )
 
     def _watched_actor(

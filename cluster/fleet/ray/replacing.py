@@ -97,8 +97,8 @@ def check_replaceable(
         raise NotReplacedError(job.name, why)
     # Run the check where the source is read, because this machine may not have it.
     node_id = ray.get_runtime_context().get_node_id() if events is None else events.node_id()
-    there = NodeAffinitySchedulingStrategy(node_id, soft=events is None)
-    task = ray.remote(num_cpus=0, max_retries=0)(_check_store).options(scheduling_strategy=there)
+    affinity = NodeAffinitySchedulingStrategy(node_id, soft=events is None)
+    task = ray.remote(num_cpus=0, max_retries=0)(_check_store).options(scheduling_strategy=affinity)
     try_s = max(_TRY_S, plan.cluster.start_timeout_s)
     wait_for_result(
         "the cluster", "the check of the source and the store", task.remote(job, wanted), try_s

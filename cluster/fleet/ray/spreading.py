@@ -75,13 +75,13 @@ class Spreader:
 
     def layout(
         self,
-        rooms: Sequence[PlacementRequest],
+        requests: Sequence[PlacementRequest],
         free: Mapping[str, Mapping[str, float]],
         placed: Sequence[Placed],
     ) -> Layout | None:
         """Return the layout that best separates the copies, or None if the groups do not fit."""
         # Copies choose one after another, so that each machine gets as many replicas.
-        by_copy = sorted(rooms, key=lambda room: self._placed_process(room.name, 0, ""))
+        by_copy = sorted(requests, key=lambda room: self._placed_process(room.name, 0, ""))
         by_demand = sorted(by_copy, key=placement_difficulty, reverse=True)
         # Replicas that choose first are surely apart, but may leave no machine for a large process.
         replicas_first = sorted(
@@ -94,7 +94,7 @@ class Spreader:
 
     def reserve(
         self,
-        rooms: Sequence[PlacementRequest],
+        requests: Sequence[PlacementRequest],
         timeout_s: float,
         notify: Callable[[str], None],
         clock: Clock,
@@ -108,15 +108,15 @@ class Spreader:
         machines_before: The number of machines when the command began. If there are more, others may follow.
         """
         held = job_groups(self._job)
-        rooms = [room for room in rooms if room.name not in held]
-        names = {room.name for room in rooms}
+        requests = [request for request in requests if request.name not in held]
+        names = {request.name for request in requests}
         machines, quiet_s = set(free_by_node()), clock.monotonic_s()
         until_s = quiet_s + timeout_s
         quiet_s += _JOIN_S if len(machines) > machines_before else 0.0
 
         def plan_layout() -> Layout | None:
             return self.layout(
-                rooms, free_resources_without(names), self.placed_processes(but=names)
+                requests, free_resources_without(names), self.placed_processes(but=names)
             )
 
         layout = plan_layout()
@@ -133,9 +133,9 @@ class Spreader:
                 layout, may_improve = better, False
                 raise _BetterLayoutError
 
-        while rooms:
+        while requests:
             try:
-                wanted = layout.rooms if layout else rooms
+                wanted = layout.rooms if layout else requests
                 reserve_groups(
                     wanted, timeout_s, notify, clock, num_cpus=num_cpus, on_wait=reconsider_layout
                 )
@@ -154,7 +154,7 @@ class Spreader:
 
     def _simulate_placement(
         self,
-        rooms: Sequence[PlacementRequest],
+        requests: Sequence[PlacementRequest],
         free: Mapping[str, Mapping[str, float]],
         placed: Sequence[Placed],
     ) -> Layout | None:
@@ -163,10 +163,10 @@ class Spreader:
         copies = Counter(placed)
         replicas = Counter(process.node for process in placed if process.role == "replica")
         chosen = []
-        for room in rooms:
+        for request in requests:
             allowed = set(left)
-            for number, bundle in enumerate(room.bundles):
-                process = self._placed_process(room.name, number, "")
+            for number, bundle in enumerate(request.bundles):
+                process = self._placed_process(request.name, number, "")
                 is_replica = process.role == "replica"
                 ranked = [
                     (copies[process._replace(node=node)], is_replica * replicas[node], -times, node)
@@ -179,10 +179,10 @@ class Spreader:
                 left[node] |= {name: left[node][name] - amount for name, amount in bundle.items()}
                 copies[process._replace(node=node)] += 1
                 replicas[node] += is_replica
-                if room.apart == "required":
+                if request.apart == "required":
                     allowed.remove(node)
-            is_steered = room.processes == 1 and room.apart == "preferred"
-            chosen.append(replace(room, preferred_node=node) if is_steered else room)
+            is_steered = request.processes == 1 and request.apart == "preferred"
+            chosen.append(replace(request, preferred_node=node) if is_steered else request)
         # Ray spreads the other groups itself, over the capacity that remains.
         chosen.sort(key=lambda room: room.preferred_node is None)
         return Layout(count_colocated([*copies.elements()]), chosen)

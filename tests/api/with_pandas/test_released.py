@@ -14,13 +14,13 @@ pytestmark = pytest.mark.system
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.InconsistentVersionWarning")
 @pytest.mark.parametrize("name", ESTIMATORS)
 def test_estimator_from_an_earlier_release_loads_resumes_and_clones(name, tmp_path):
-    said = extract_release("cf08d55", tmp_path)["estimators"][name]
+    expected = extract_release("cf08d55", tmp_path)["estimators"][name]
     records = json.loads((tmp_path / "records.json").read_text())
     estimator = unpickled(tmp_path, name)
-    assert_matches(estimator_results(name, estimator, records), said["saved"], name)
+    assert_matches(estimator_results(name, estimator, records), expected["saved"], name)
 
     train_estimator(name, estimator, records[TRAINED:])
-    assert_resumed(estimator_results(name, estimator, records), said)
+    assert_resumed(estimator_results(name, estimator, records), expected)
     # Cloning reads every parameter, including any that was added after the release.
     cloned = estimator.clone() if name.startswith("river") else clone(estimator)
     assert repr(cloned) == repr(estimator)

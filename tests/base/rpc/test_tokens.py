@@ -23,8 +23,8 @@ def test_only_callers_with_a_valid_token_are_admitted(tmp_path: Path) -> None:
     tokens = TokenChecker([TokenSource(ONE), TokenSource(file=file)], ManualClock())
     assert tokens.rejection_reason(ONE.encode()) is None
     assert tokens.rejection_reason(TWO.encode()) is None
-    for said, why in ((b"", "none was sent"), (b"the-", "wrong"), (f"{TWO}\n".encode(), "wrong")):
-        rejection = tokens.rejection_reason(said)
+    for token, why in ((b"", "none was sent"), (b"the-", "wrong"), (f"{TWO}\n".encode(), "wrong")):
+        rejection = tokens.rejection_reason(token)
         assert rejection is not None
         assert why in rejection.why
         assert rejection.retry_after_s is None

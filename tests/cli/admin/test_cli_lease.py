@@ -102,10 +102,10 @@ def test_command_waits_for_the_next_coordinator(
     server: AdminServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     SmallJob(tmp_path, admin=refusing_address(), dead=True, on_cluster=True)
-    look, seen, successors = OfflineStore.restart_message, list[str | None](), list[SmallJob]()
+    original, seen, successors = OfflineStore.restart_message, list[str | None](), list[SmallJob]()
 
     def look_and_take_over(store: OfflineStore) -> str | None:
-        seen.append(look(store))
+        seen.append(original(store))
         if len(seen) == 1:
             successors.append(SmallJob(tmp_path, on_cluster=True))
         elif len(seen) == 2:

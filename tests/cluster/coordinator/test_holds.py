@@ -289,7 +289,7 @@ def test_pruning_keeps_the_checkpoint_of_a_pause_until_its_snapshot_is_saved(sta
 
 
 def test_frozen_server_respects_a_pause_and_other_readers_do_not(started, monkeypatch):
-    world, said = started(), []
+    world, messages = started(), []
     world.target.pause("publishing")
     world.train_to(40, saved=True)
     monkeypatch.setattr(
@@ -299,11 +299,11 @@ def test_frozen_server_respects_a_pause_and_other_readers_do_not(started, monkey
         with world.scheduler.atomic():
             plan = world.cluster.plan
             checkpoint = open_checkpoint(
-                plan, plan.store_url, None, said.append, is_served=is_served
+                plan, plan.store_url, None, messages.append, is_served=is_served
             )
             replica = checkpoint.read_replica(world.scheduler)
         assert is_serving_offset(world, offset, replica)
-    assert len(said) == 1
+    assert len(messages) == 1
 
 
 def test_serving_record_keeps_the_released_format_while_publishing(started):

@@ -23,13 +23,13 @@ def test_new_coordinator_reports_missing_processes_with_the_cause() -> None:
 
     watch = ActorWatcher(SystemClock(), lambda _: None, 5.0)
     events = WatchedActor("events", "job.events", make)
-    there = WatchedActor("worker-0", "job.worker-0", make, process="a")
+    actor = WatchedActor("worker-0", "job.worker-0", make, process="a")
     watch.add([events])
     watch.start()
     try:
         assert watch.actor_fault(events) is None  # as one that is started for the first time
-        watch.mark_failed_if_down([events, there])
-        assert watch.actor_fault(there) is None
+        watch.mark_failed_if_down([events, actor])
+        assert watch.actor_fault(actor) is None
         until(lambda: "ml-2 is gone" in str(watch.actor_fault(events)), "the cause is told")
     finally:
         watch.close()

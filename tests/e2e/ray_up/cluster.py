@@ -145,10 +145,10 @@ def copy_compiled_kernels(venv: Path) -> None:
 def install_libraries(venv: Path) -> None:
     """A virtual environment that finds the libraries of this one, and `ray`; Trilith is not in it."""
     subprocess.run([sys.executable, "-m", "venv", venv], check=True, timeout=120)
-    here, there = Path(sys.executable).parent, venv / "bin"
+    here, target = Path(sys.executable).parent, venv / "bin"
     [site] = (venv / "lib").glob("python*/site-packages")
     libraries = [path for path in sys.path if path.endswith("site-packages")]
     (site / "libraries.pth").write_text("\n".join(libraries) + "\n")
     _, _, rest = (here / "ray").read_text().partition("\n")
-    (there / "ray").write_text(f"#!{there / 'python'}\n{rest}")
-    (there / "ray").chmod(0o755)
+    (target / "ray").write_text(f"#!{target / 'python'}\n{rest}")
+    (target / "ray").chmod(0o755)

@@ -100,10 +100,10 @@ def test_hangs_do_not_change_closed_loop_training(
         cluster={"hang_timeout": "5s"},
     )
     job = JobText.read(file, spread=ProcessCounts(), serve=True)
-    said: list[str] = []
+    messages: list[str] = []
     seconds: list[float] = []
     with launch_job(
-        job, cluster.address, wanted=ResumeSpec(), notify=said.append, step=said.append
+        job, cluster.address, wanted=ResumeSpec(), notify=messages.append, step=messages.append
     ) as run:
         is_over = threading.Event()
         follower = threading.Thread(
@@ -131,7 +131,7 @@ def test_hangs_do_not_change_closed_loop_training(
         is_over.set()
         follower.join()
         result = run.finish()
-    print("\n".join(said))
+    print("\n".join(messages))
     record_property("seconds events that hangs", seconds)
     assert visitors.errors == []
     wanted = expected_labels(file)

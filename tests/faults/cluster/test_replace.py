@@ -164,8 +164,10 @@ def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, serve, ports)
             new = serve("--replace")
             new.wait_for("the old run has ended after .* all saved")
             new.wait_for(TAKEN_OVER)
-            code, _, said = old.end()
-            assert (code, "another command" in said, "Traceback" in said) == (0, True, False), said
+            code, _, stderr = old.end()
+            assert (code, "another command" in stderr, "Traceback" in stderr) == (0, True, False), (
+                stderr
+            )
             callers.wait_for_training()
             until(lambda: len(replicas()) == wanted, "the old replicas are gone")  # noqa: B023
             for number in range(min(wanted, 2)):
@@ -259,9 +261,9 @@ def fail_to_replace(serve, write) -> None:
     """With a run whose coordinator cannot have its port."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         write(admin={"listen": f"127.0.0.1:{taken.getsockname()[1]}"})
-        code, _, said = serve("--replace").end()
-    assert (code, "change admin.listen" in said) == (1, True), said
-    assert "2 old replica(s) of counts keep serving" in said
+        code, _, stderr = serve("--replace").end()
+    assert (code, "change admin.listen" in stderr) == (1, True), stderr
+    assert "2 old replica(s) of counts keep serving" in stderr
     write()
 
 
@@ -269,9 +271,9 @@ def test_invalid_replacement_is_rejected_before_anything_is_stopped(serve, write
     from trilith.cluster.fleet.ray.replacing import replacement_lock
 
     def rejected(code: int, why: str, *options: str) -> None:
-        found, _, said = serve(*options).end()
-        assert (found, why in said) == (code, True), said
-        assert "--replace" not in options or "no process of counts was stopped" in said
+        found, _, stderr = serve(*options).end()
+        assert (found, why in stderr) == (code, True), stderr
+        assert "--replace" not in options or "no process of counts was stopped" in stderr
         assert {name: live_actors().get(name) for name in actors} == actors
 
     write()
@@ -310,8 +312,8 @@ def test_old_replicas_keep_serving_through_failed_runs_and_killed_drivers(
         os.kill(first.pid, signal.SIGSTOP)
         fail_to_replace(serve, write)
         os.kill(first.pid, signal.SIGCONT)
-        code, _, said = first.end()
-        assert (code, "another command replaced it" in said) == (0, True), said
+        code, _, stderr = first.end()
+        assert (code, "another command replaced it" in stderr) == (0, True), stderr
         callers.wait_for_responses()
         for moment in ("reserving resources", "starting processes"):
             driver = serve("--replace")
@@ -345,6 +347,6 @@ def test_start_and_stop_clean_up_after_a_failed_run(cluster, start, serve, write
     wait_until_started(again, ports)
     assert sorted(replicas()) == ["counts.replica-0", "counts.replica-1"]
     fail_to_replace(serve, write)
-    code, _, said = start("stop", "counts", "--cluster", cluster.address).end()
-    assert (code, "stopped its remaining processes" in said) == (0, True), said
+    code, _, stderr = start("stop", "counts", "--cluster", cluster.address).end()
+    assert (code, "stopped its remaining processes" in stderr) == (0, True), stderr
     assert_nothing_is_left()

@@ -69,19 +69,19 @@ def test_served_partitions_offsets_and_records_match_the_folder(
     log = server.streams.stream("clicks")
     for n in range(400):
         log.append(numbered(n))
-    here, there = (
+    here, remote = (
         LogSource(tmp_path / "clicks", follow=False),
         open_served_log(server, follow=False),
     )
-    assert list(there.partitions()) == list(here.partitions())
-    [partition] = there.partitions()
+    assert list(remote.partitions()) == list(here.partitions())
+    [partition] = remote.partitions()
     assert "+" in partition
-    assert there.count_records(partition) == here.count_records(partition)
-    assert there.known_columns() == here.known_columns()
+    assert remote.count_records(partition) == here.count_records(partition)
+    assert remote.known_columns() == here.known_columns()
     for begin in (0, 7):
         expected = numbers(here.read(partition, begin), begin)
-        assert numbers(there.read(partition, begin), begin) == expected
-    assert next(iter(there.preview(partition))).columns["n"][0].as_py() > 100
+        assert numbers(remote.read(partition, begin), begin) == expected
+    assert next(iter(remote.preview(partition))).columns["n"][0].as_py() > 100
 
 
 def test_columns_are_projected_by_the_service(server: EventsServer) -> None:
@@ -146,9 +146,9 @@ def test_records_that_a_job_still_needs_are_retained(server: EventsServer, tmp_p
 
 
 def test_missing_service_and_missing_token_give_clear_errors(tmp_path: Path) -> None:
-    nobody = EventsAddress(f"127.0.0.1:{free_port()}")
+    unused = EventsAddress(f"127.0.0.1:{free_port()}")
     with pytest.raises(SourceError, match="does not respond; check that it is running"):
-        ServedLogSource(nobody, "clicks", away_s=0.0)
+        ServedLogSource(unused, "clicks", away_s=0.0)
     with (
         EventsServer(tmp_path, tokens=[TokenSource(TOKEN)]) as server,
         pytest.raises(SourceError, match="a token is required, but none was sent"),

@@ -102,9 +102,9 @@ def test_partitions_merge_into_one_stream_and_an_empty_one_does_not_block(server
     produce(servers, name, numbered(0, 500), partition=0)
     produce(servers, name, numbered(500, 1_000), partition=2)
     read = source(servers, name, follow=True)
-    looks = itertools.count()
+    polls = itertools.count()
     reader = StreamReader(
-        read, UNTIMED, columns=("id",), batch_size=64, is_over=lambda: next(looks) > 50
+        read, UNTIMED, columns=("id",), batch_size=64, is_over=lambda: next(polls) > 50
     )
     found = [
         value

@@ -66,9 +66,9 @@ def test_partition_columns_work_in_every_format(tmp_path: Path, kind: str, patte
     source = files(
         tmp_path / pattern.format(kind), ConstantColumnsReader(READERS[kind](select), select)
     )
-    there = ["FR"] if "FR" in pattern else ["DE", "FR"]
+    present = ["FR"] if "FR" in pattern else ["DE", "FR"]
     assert rows(source) == [
-        {"country": country, "user": user} for country in there for user in ("a", "b")
+        {"country": country, "user": user} for country in present for user in ("a", "b")
     ]
 
 

@@ -123,14 +123,14 @@ def test_updates_missed_during_a_pause_arrive_as_one_block_from_the_leader(
     leaders.save()
     with reading(leaders) as reader:
         reader.wait_for(leaders)
-        before, stood = reader.replica.stats().blocks_applied, leaders.cursors()
+        before, cursors = reader.replica.stats().blocks_applied, leaders.cursors()
         reader.feed.pause()
         for _ in range(3):
             leaders.learn(1)
             leaders.seal()
         reader.follower.wake()
-        assert reader.feed.read(0, stood[0].epoch, generation=stood[0].generation) == []
-        assert reader.has(stood)
+        assert reader.feed.read(0, cursors[0].epoch, generation=cursors[0].generation) == []
+        assert reader.has(cursors)
         with pytest.raises(BlockError, match="publishing is paused"):
             list(reader.feed.base(0))
         reader.feed.resume()

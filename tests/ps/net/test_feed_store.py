@@ -101,19 +101,19 @@ def test_updates_missed_during_a_pause_never_come_from_the_store(leaders: Leader
     leaders.save()
     with reading(leaders) as reader:
         reader.wait_for(leaders)
-        stood = leaders.cursors()
+        cursors = leaders.cursors()
         reader.feed.pause()
         leaders.learn(2)
         leaders.save()
         leaders.disconnect_all()
         reader.feed.resume()
         for _ in range(3):
-            assert reader.feed.read(0, stood[0].epoch, generation=stood[0].generation) == []
-        assert reader.has(stood)
+            assert reader.feed.read(0, cursors[0].epoch, generation=cursors[0].generation) == []
+        assert reader.has(cursors)
         # A prefetch from before the pause may still read the store, and then discards its result. So the
         # counts of the feed prove nothing here, but the replica must advance only once a leader is back.
         reader.wait_briefly(leaders)
-        assert reader.has(stood)
+        assert reader.has(cursors)
         leaders.reconnect_all()
         reader.wait_for(leaders)
         assert_equal(reader.replica, leaders)

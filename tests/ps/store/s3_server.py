@@ -30,12 +30,12 @@ def s3_server() -> Iterator[dict[str, str]]:
     ) as server:
         try:
             assert server.stderr is not None
-            said = ""
-            while (address := re.search(r"Running on (http://127\.0\.0\.1:\d+)", said)) is None:
+            output = ""
+            while (address := re.search(r"Running on (http://127\.0\.0\.1:\d+)", output)) is None:
                 line = server.stderr.readline()
                 if not line:
-                    raise RuntimeError(f"moto's server ended before it listened:\n{said}")
-                said += line
+                    raise RuntimeError(f"moto's server ended before it listened:\n{output}")
+                output += line
             # It says a line per request, which would fill the pipe.
             threading.Thread(target=server.stderr.read, daemon=True).start()
             yield {

@@ -165,10 +165,10 @@ def test_an_inspected_fid_equals_the_shards_row(with_base: bool) -> None:
     manifest = committed(job)
     if with_base:
         manifest = with_bases(location, manifest)
-    there = rows_of(job.shards)["factors"]
-    missing = [f for f in (*range(20), *range(FIRST, FIRST + 60)) if f not in there]
+    stored = rows_of(job.shards)["factors"]
+    missing = [f for f in (*range(20), *range(FIRST, FIRST + 60)) if f not in stored]
     assert any(fid < FIRST for fid in missing)
-    for fid in (*list(there)[:30], *missing):
+    for fid in (*list(stored)[:30], *missing):
         (found,) = inspect_fid(location, manifest, fid)
         table = job.shards[found.shard].table("factors")
         row = table.inspect(fid)

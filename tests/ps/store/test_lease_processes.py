@@ -130,11 +130,11 @@ def test_one_racing_process_acquires_the_lease_and_its_death_releases_it(
         for generation in (1, 2):
             for racer in racers.values():
                 tell(racer)
-            said = {number: hear(racer) for number, racer in racers.items()}
-            (first,) = (number for number, words in said.items() if words.startswith("took"))
-            assert said.pop(first) == f"took {generation}"
+            replies = {number: hear(racer) for number, racer in racers.items()}
+            (first,) = (number for number, words in replies.items() if words.startswith("took"))
+            assert replies.pop(first) == f"took {generation}"
             winner = racers.pop(first)
-            for words in said.values():
+            for words in replies.values():
                 assert f"by job {first} (process {winner.pid} on " in words
             winner.kill()
             winner.wait()

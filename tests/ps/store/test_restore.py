@@ -120,10 +120,10 @@ def test_resharding_keeps_every_row_bit_for_bit(
                 shards = restore_shards(location, manifest, specs(count))
             else:
                 shards = restore_shards(location, manifest, specs(count))
-                stood = [chain.cursor for chain in manifest.shards]
+                cursors = [chain.cursor for chain in manifest.shards]
                 if count != len(manifest.shards):
-                    stood = [manifest.at] * count
-                assert [shard.cursor for shard in shards] == stood
+                    cursors = [manifest.at] * count
+                assert [shard.cursor for shard in shards] == cursors
                 for shard in shards:
                     shard.promote(at.generation, epoch=at.epoch)
                     write_base(location, shard.export(0))

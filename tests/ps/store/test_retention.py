@@ -149,15 +149,18 @@ def test_a_pinned_checkpoint_is_kept(store: Location) -> None:
 
 def test_chains_of_the_live_writer_are_kept(store: Location) -> None:
     """Whether a checkpoint names it yet or not."""
-    anew = [ShardChain(shard, Cursor(9, 2), ()) for shard in range(3)]
-    for renewed in anew:
+    fresh = [ShardChain(shard, Cursor(9, 2), ()) for shard in range(3)]
+    for renewed in fresh:
         store.write(base_name(renewed.shard, Cursor(9, 2)), [bytes(FILE_BYTES)])
     back = [chain(shard, 4, [5, 6]) for shard in range(2)]
     found = prune(
-        CheckpointCatalog(store), KeepSection(checkpoints=1), now_us=START_US, chains=[*anew, *back]
+        CheckpointCatalog(store),
+        KeepSection(checkpoints=1),
+        now_us=START_US,
+        chains=[*fresh, *back],
     )
     assert epochs(store) == [12]
-    left = {base_name(renewed.shard, Cursor(9, 2)) for renewed in anew}
+    left = {base_name(renewed.shard, Cursor(9, 2)) for renewed in fresh}
     left |= {block_name(shard, Cursor(epoch, 1)) for shard in range(2) for epoch in (5, 6)}
     assert left <= set(names(store))
     assert not left & set(found.files)
@@ -349,10 +352,10 @@ def test_after_any_history_exactly_the_needed_files_are_kept(tmp_path: Path, see
                     *(block_name(c.shard, b) for b in c.blocks),
                 ]
             }
-            there = {n for n in names(location) if n.startswith(("blocks", "bases"))}
+            existing = {n for n in names(location) if n.startswith(("blocks", "bases"))}
             # A base made on a chain that was left, and that the newest chain may yet begin at.
             usable = {base_name(c.shard, b) for c in chains for b in c.blocks}
-            assert needed <= there <= needed | usable
+            assert needed <= existing <= needed | usable
 
 
 @pytest.mark.parametrize("limits", [{"checkpoints": 0}, {"age_s": 0}, {"bytes": -1}])

@@ -106,9 +106,9 @@ def test_attached_rows_match_the_replica_and_reflect_its_updates() -> None:
     sets: list[ShardSet] = []
     replica.set_change_listener(sets.append)
     replica.apply(block(1))
-    there = AttachedRows()
+    reader = AttachedRows()
     reported, files = describe_shared_shards(sets[-1])
-    attached = there.shard_set(reported, files)
+    attached = reader.shard_set(reported, files)
     fids = fids_of(60)
 
     def assert_equal() -> None:
@@ -122,12 +122,12 @@ def test_attached_rows_match_the_replica_and_reflect_its_updates() -> None:
     assert_equal()
     # An ordinary block needs no new memory, a base does.
     reported, _ = describe_shared_shards(sets[-1])
-    attached = there.shard_set(reported, {})
+    attached = reader.shard_set(reported, {})
     assert attached.shards[0] is not None
     assert attached.shards[0].version.epoch == 2
     replica.apply(block(3, base=True))
     reported, files = describe_shared_shards(sets[-1])
-    attached = there.shard_set(reported, files)
+    attached = reader.shard_set(reported, files)
     assert_equal()
 
 

@@ -72,17 +72,17 @@ def expect_answers_and_a_warning(world: World, caplog: pytest.LogCaptureFixture)
     ):
         for _ in range(3):
             assert len(client.predict(CONTEXT, TWO).probabilities) == 2
-    said = [record.getMessage() for record in caplog.records]
-    assert len(said) == 1
-    assert said[0].startswith(f"grpcio {grpc.__version__} is not fully compatible")
+    messages = [record.getMessage() for record in caplog.records]
+    assert len(messages) == 1
+    assert messages[0].startswith(f"grpcio {grpc.__version__} is not fully compatible")
 
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_predictions_work_if_private_grpc_functions_change(
     world: World, change: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    there = {**vars(_server), **CHANGES[change]}
-    others = {name: value for name, value in there.items() if value is not None}
+    members = {**vars(_server), **CHANGES[change]}
+    others = {name: value for name, value in members.items() if value is not None}
     monkeypatch.setattr(grpc_private, "_server", SimpleNamespace(**others))
     expect_answers_and_a_warning(world, caplog)
 

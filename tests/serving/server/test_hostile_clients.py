@@ -166,16 +166,16 @@ def test_in_flight_request_bytes_are_bounded(world: World, monkeypatch: pytest.M
         world.server(ServingConfig(max_message_bytes=1_000)) as server,
         raw_channel(server) as channel,
     ):
-        room = server._server._intake.arrivals
-        held = [room.admit(bytes(1_000)) for _ in range(3)]
+        arrivals = server._server._intake.arrivals
+        held = [arrivals.admit(bytes(1_000)) for _ in range(3)]
         assert [arrival.has_room for arrival in held] == [True, True, False]
         with pytest.raises(grpc.RpcError) as rejected:
             pb_grpc.PredictStub(channel).Predict(named_request(CONTEXT, TWO), timeout=DEADLINE_S)
         assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         for arrival in held:
-            room.release(arrival)
+            arrivals.release(arrival)
         predict_until_answered(channel)
-        assert room.admit(bytes(2_000)).has_room  # nothing was left behind
+        assert arrivals.admit(bytes(2_000)).has_room  # nothing was left behind
 
 
 @pytest.mark.usefixtures("either_way")

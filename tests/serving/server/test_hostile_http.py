@@ -92,8 +92,8 @@ def test_non_http_input_is_a_client_error_and_is_not_logged(said, caplog) -> Non
 def test_client_disconnects_are_not_logged(caplog) -> None:
     caplog.set_level(logging.WARNING)
     with served() as (server, web):
-        for said in (WHOLE, *UNFINISHED.values()):
-            with connections(server, said, 10) as found:
+        for payload in (WHOLE, *UNFINISHED.values()):
+            with connections(server, payload, 10) as found:
                 for connection in found[::2]:
                     connection.setsockopt(
                         socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
@@ -106,8 +106,8 @@ def test_oversized_request_is_rejected_with_or_without_content_length() -> None:
     chunked = HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + b"400\r\n%b\r\n" % (b" " * 1_024) * 2
     with served(max_message_bytes=2_000) as (server, web):
         assert web.ask("/v1/predict", b" " * 3_000_000).error[:2] == (413, "RESOURCE_EXHAUSTED")
-        for said in (chunked, HEAD + b"Content-Length: 99999999999\r\n\r\n"):
-            with connections(server, said) as [connection]:
+        for payload in (chunked, HEAD + b"Content-Length: 99999999999\r\n\r\n"):
+            with connections(server, payload) as [connection]:
                 assert connection.recv(1_000).startswith(b"HTTP/1.1 413")
 
 

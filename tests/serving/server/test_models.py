@@ -303,8 +303,8 @@ def test_models_are_added_promoted_and_removed_between_two_requests(
 
         def promote(live: str, shares: dict[str, float]) -> None:
             """Without the models that are not named. Wait until it has answered somebody."""
-            there = [model for name, model in others.items() if name == live or name in shares]
-            server.serve(there, TrafficSplit(live, shares))
+            present = [model for name, model in others.items() if name == live or name in shares]
+            server.serve(present, TrafficSplit(live, shares))
             before = answers(live)
             while answers(live) == before and not errors:
                 done.wait(0.001)

@@ -114,7 +114,7 @@ def test_stopped_comparison_keeps_its_partial_results(tmp_path: Path) -> None:
         SystemClock(),
         stop,
         keep_all=True,
-        on_progress=lambda looks: stop.set() if min(look.examples for look in looks) else None,
+        on_progress=lambda trials: stop.set() if min(trial.examples for trial in trials) else None,
     )
     assert all(result.error is None for result in found)
     assert rank_trials(found) is not None

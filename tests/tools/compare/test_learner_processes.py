@@ -93,8 +93,8 @@ def test_killed_learner_process_ends_the_comparison(
 ) -> None:
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 500_000_000})
 
-    def kill(looks: Sequence[TrialProgress]) -> None:
-        if min(look.examples for look in looks):
+    def kill(trials: Sequence[TrialProgress]) -> None:
+        if min(trial.examples for trial in trials):
             os.kill(processes.pids[0], signal.SIGKILL)
 
     with pytest.raises(RunError, match="the process that was training 0 was killed"):
@@ -108,8 +108,8 @@ def test_stopped_comparison_keeps_its_partial_results(
 ) -> None:
     stop = threading.Event()
 
-    def end(looks: Sequence[TrialProgress]) -> None:
-        if min(look.examples for look in looks):
+    def end(trials: Sequence[TrialProgress]) -> None:
+        if min(trial.examples for trial in trials):
             stop.set()
 
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 500_000_000})

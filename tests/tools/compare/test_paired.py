@@ -41,15 +41,15 @@ def stream(rng: np.random.Generator, n: int) -> tuple[np.ndarray, np.ndarray]:
 def test_blocks_depend_on_the_records_and_not_on_batches() -> None:
     rng = np.random.default_rng(7)
     predictions, labels = stream(rng, 3_000)
-    (first, looks), (other, other_looks) = (
+    (first, interims), (other, other_looks) = (
         accumulate_blocks(predictions, labels, cut) for cut in (7, 1_024)
     )
-    for a, b in zip([first, *looks], [other, *other_looks], strict=True):
+    for a, b in zip([first, *interims], [other, *other_looks], strict=True):
         assert a.records == b.records
         for name in ("weights", "positives", "losses", "predictions", "histograms", "until_us"):
             np.testing.assert_array_equal(getattr(a, name), getattr(b, name))
-    assert [look.records for look in looks] == [1, 2, 4, 8, 16, 32]
-    assert all(len(look) == BLOCKS for look in looks)
+    assert [interim.records for interim in interims] == [1, 2, 4, 8, 16, 32]
+    assert all(len(interim) == BLOCKS for interim in interims)
     assert first.records == 64
     assert first.weights.sum() == 3_000
 

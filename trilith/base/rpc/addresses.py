@@ -63,7 +63,7 @@ def explain_connection_failure(details: str) -> str | None:
     if found is None:
         return None
     why = found["why"]
-    return next((meant for sign, meant in _MEANINGS if re.search(sign, why)), why)
+    return next((meaning for sign, meaning in _MEANINGS if re.search(sign, why)), why)
 
 
 def host_of(address: str) -> str:

@@ -95,8 +95,8 @@ class HttpAdmissionControl:
         arrived: Called once the request has been fully received.
         """
         headers = request.headers
-        said = headers.get("Authorization", "").encode(errors="surrogateescape")
-        token = bearer_token((("authorization", said),))
+        bearer = headers.get("Authorization", "").encode(errors="surrogateescape")
+        token = bearer_token((("authorization", bearer),))
         self._check_token(endpoint, token)  # 1
         self.check_origin(endpoint, headers)
         deadline_s = self._parse_deadline_s(endpoint, headers.get(TIMEOUT_HEADER))
@@ -184,8 +184,8 @@ class HttpAdmissionControl:
                 call.size += len(part)
                 self._bytes += len(part)
                 self._check_size(endpoint, call.size)
-                room = _LARGEST_AT_ONCE * self._service.max_message_bytes
-                if self._bytes > room and call.size > _SMALL_BYTES:
+                limit = _LARGEST_AT_ONCE * self._service.max_message_bytes
+                if self._bytes > limit and call.size > _SMALL_BYTES:
                     why = (
                         "this server has reached its memory limit for in-flight requests; try again in "
                         "a moment"

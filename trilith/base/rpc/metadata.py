@@ -24,9 +24,9 @@ def bearer_metadata(token: str) -> tuple[tuple[str, str], ...]:
 def bearer_token(metadata: tuple[tuple[str, str | bytes], ...]) -> bytes:
     """Return the token of a call, or b"". The prefix "Bearer" is optional and case-insensitive (RFC 9110, 11.1)."""
     sent = dict(metadata).get(_TOKEN_KEY, "")
-    said = (sent.encode() if isinstance(sent, str) else sent).strip()
-    scheme, _, token = said.partition(b" ")
-    return token.strip() if scheme.lower() == _TOKEN_SCHEME.strip().lower().encode() else said
+    bearer = (sent.encode() if isinstance(sent, str) else sent).strip()
+    scheme, _, token = bearer.partition(b" ")
+    return token.strip() if scheme.lower() == _TOKEN_SCHEME.strip().lower().encode() else bearer
 
 
 def retry_after_trailer(after_s: float) -> tuple[tuple[str, str], ...]:

@@ -157,8 +157,8 @@ class _ServerTracing(grpc.ServerInterceptor):
         @wraps(respond)  # keep the attributes that Intake set on the handler
         def traced_response(requests: Iterator[bytes], context: Any) -> Any:
             metadata = context.invocation_metadata()
-            said = {key: value for key, value in metadata if isinstance(value, str)}
-            parent = propagate.extract(said)
+            headers = {key: value for key, value in metadata if isinstance(value, str)}
+            parent = propagate.extract(headers)
             span = self._tracer.start_span(
                 method[1:], parent, kind=trace.SpanKind.SERVER, attributes=_span_attributes(method)
             )

@@ -77,7 +77,7 @@ def describe_trainer(trainer: Trainer | None) -> str:
     ended = ": has ended"
     if trainer.ended_us is not None:
         ended = f": ended at {format_timestamp(trainer.ended_us)}"
-    said = {
+    suffixes = {
         "alive": "",
         "silent": f": no heartbeat{silent}",
         "replacing": ": its coordinator has died, and may be restarting",
@@ -85,4 +85,4 @@ def describe_trainer(trainer: Trainer | None) -> str:
         "vanished": f": has died, no heartbeat{silent}",
         "unknown": ": its store cannot be read",
     }
-    return where + said[trainer.state]
+    return where + suffixes[trainer.state]

@@ -76,5 +76,5 @@ def failure_reason(call: Any) -> str:
 
 def retry_delay_s(call: Any) -> float:
     """Return the retry delay that the service requested, in seconds."""
-    said = dict(call.trailing_metadata() or ()).get(RETRY_KEY, "")
-    return int(said) / 1_000 if str(said).isdecimal() else 0.0
+    value = dict(call.trailing_metadata() or ()).get(RETRY_KEY, "")
+    return int(value) / 1_000 if str(value).isdecimal() else 0.0

@@ -224,8 +224,8 @@ def _build_append_request(call: HttpCall, stream: str, lines: bytes) -> pb.Appen
 
 def _feedback_lines(body: bytes, now_us: int) -> bytes:
     """Convert a feedback request body to JSON lines. A missing event time is set to `now_us`."""
-    said = decode_json_body(_FEEDBACKS, body)
-    several = said if isinstance(said, list) else [said]
+    parsed = decode_json_body(_FEEDBACKS, body)
+    several = parsed if isinstance(parsed, list) else [parsed]
     for feedback in several:
         # Go, Java and .NET write "" and 0 for fields that are not set.
         feedback.action = feedback.action or _CLICK
@@ -248,8 +248,8 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
 
 def _report_lines(body: bytes, now_us: int) -> bytes:
     """Convert reports of shown items to JSON lines of actions. A missing event time is set to `now_us`."""
-    said = decode_json_body(_REPORTS, body)
-    several = said if isinstance(said, list) else [said]
+    parsed = decode_json_body(_REPORTS, body)
+    several = parsed if isinstance(parsed, list) else [parsed]
     for report in several:
         report.event_ts_us = report.event_ts_us or now_us
         report.items = [

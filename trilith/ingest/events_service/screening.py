@@ -69,10 +69,12 @@ def check_stream(stream: str, records: pa.RecordBatch, rules: StreamRules, folde
     if stream in rules.misplaced:
         raise RecordsError(f"{rules.misplaced[stream]}; {_IF_INTENDED}")
     # An existing stream may have readers that the job file does not list.
-    meant = None if (folder / stream).exists() else _guess_intended_stream(stream, records, rules)
+    intended = (
+        None if (folder / stream).exists() else _guess_intended_stream(stream, records, rules)
+    )
     problem = f"the job does not train on stream {stream!r}"
-    if meant is not None:
-        raise RecordsError(f"{problem}; send these records to {meant!r}, or, {_IF_INTENDED}")
+    if intended is not None:
+        raise RecordsError(f"{problem}; send these records to {intended!r}, or, {_IF_INTENDED}")
     has_actions = rules.join is None and {REQUEST, ACTION} <= {*records.schema.names}
     fix = "; feedback needs serve.impressions and join" if has_actions else ""
     return f"the records are stored, but {problem}{fix}; {_IF_INTENDED}"

@@ -113,12 +113,12 @@ class KafkaSink:
 
     def _write_missing(self, values: Mapping[int, bytes], sequence: int, count: int) -> set[int]:
         """Send an append's missing records. If any are too large, return their indices and do not commit."""
-        there = self._newest.places if sequence == self._newest.sequence else set()
+        written = self._newest.places if sequence == self._newest.sequence else set()
         too_large, self._rejected = set(), {}
         size = self._kafka.KafkaError.MSG_SIZE_TOO_LARGE
         try:
             for place, value in values.items():
-                if place not in there:
+                if place not in written:
                     try:
                         self._produce(value, _Number.pack(sequence, place, count))
                     except self._kafka.KafkaException as error:

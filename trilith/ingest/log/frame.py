@@ -174,8 +174,8 @@ def _frame_size(block: memoryview, at: int, file: str, position: int) -> int:
 
 def _decode_frame(data: memoryview, file: str, position: int) -> Frame:
     header, content = data[: _HEADER.size], data[HEADER_BYTES:]
-    (said,) = _CHECKSUM.unpack_from(data, _HEADER.size)
-    if _checksum(header, content) != said:
+    (checksum,) = _CHECKSUM.unpack_from(data, _HEADER.size)
+    if _checksum(header, content) != checksum:
         raise CorruptSegmentError(file, position, "the checksum is wrong")
     _, version, kind, _, records, note_bytes, size, *places = _HEADER.unpack(header)
     offset, durable, written_us, schema_at = places

@@ -102,8 +102,8 @@ class ColumnarReader:
                         raise CutShortError(file.partition, begin, str(file), 0)
                     return
                 paths = self._column_paths(file, stored.schema)
-                there = None if paths is None else [path for path in paths if path is not None]
-                for first, batch in stored.batches(there, begin):
+                present = None if paths is None else [path for path in paths if path is not None]
+                for first, batch in stored.batches(present, begin):
                     for start in range(max(begin - first, 0), batch.num_rows, self._chunk_rows):
                         rows = batch.slice(start, self._chunk_rows)
                         undecodable = undecodable_rows(rows)

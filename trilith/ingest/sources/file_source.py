@@ -221,7 +221,7 @@ class FileSource:
     def _identify_files(self, known: Collection[str]) -> tuple[Mapping[str, KnownFile], list[str]]:
         partitions = KnownPartitions(known)
         for _ in range(_MOST_LOOKS):
-            looks, notes = [], []
+            heads, notes = [], []
             try:
                 for file in self.files:
                     head = read_head(file)
@@ -232,8 +232,8 @@ class FileSource:
                             continue
                         # The earlier head may have held only half a record, which many files could share.
                         head = _reread_head(file, head)
-                    looks.append(partitions.match_head(file, head))
-                named, more = name_partitions(looks, partitions)
+                    heads.append(partitions.match_head(file, head))
+                named, more = name_partitions(heads, partitions)
             except MovedError:
                 self.files = self._list_files()
                 continue

@@ -81,21 +81,21 @@ class FollowedFiles(FileSource):
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Follow a partition until its file is deleted or compressed."""
-        at, looks = begin, 0
+        at, retries = begin, 0
         while True:
             file = self._bookmarked_file(partition, at)
             stamp = self._stamp.get(file.path)
             try:
                 for chunk in self.reader.read(file, at):
-                    at, looks = chunk.span.end, 0
+                    at, retries = chunk.span.end, 0
                     yield chunk
                     if chunk.is_idle_marker and self._is_replaced(file, stamp):
                         break
                 else:
                     return
             except MovedError as error:
-                looks += 1
-                if looks > _MOST_LOOKS:
+                retries += 1
+                if retries > _MOST_LOOKS:
                     raise SourceError(partition, at, error.reason) from error
                 self._rescan()
 

@@ -115,9 +115,9 @@ def sorted_file_parts(
         if not done or not was_learned_in_place(last, done):
             return [*_unfinished_parts(closed, learned), last]
         end = last.first + done
-    there = count()
-    if there > end or not closed or last is not None:
-        return [*_unfinished_parts(closed, learned), FilePart(file, end, max(there, end))]
+    counter = count()
+    if counter > end or not closed or last is not None:
+        return [*_unfinished_parts(closed, learned), FilePart(file, end, max(counter, end))]
     return _unfinished_parts(closed, learned) or closed[-1:]
 
 
@@ -170,8 +170,8 @@ class PartReader:
                     return
                 yield found
         except CutShortError as error:
-            there = max(0, error.records - part.first)
-            raise CutShortError(file.partition, begin, str(file), there) from error
+            n_read = max(0, error.records - part.first)
+            raise CutShortError(file.partition, begin, str(file), n_read) from error
 
 
 def _shift_offsets(chunk: EventChunk, first: int) -> EventChunk:

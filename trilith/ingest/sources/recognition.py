@@ -86,38 +86,38 @@ class KnownPartitions:
 
 
 def name_partitions(
-    looks: Sequence[FileHead], known: KnownPartitions
+    heads: Sequence[FileHead], known: KnownPartitions
 ) -> tuple[Mapping[str, KnownFile], list[str]]:
     """Assign a partition name to each file. Return the files by name, and notices for the user.
 
     Raises MovedError if files were renamed, replaced or deleted during the scan, which must then be repeated.
     """
     notes: list[str] = []
-    left = list(_skip_duplicate_files(looks, notes))
+    left = list(_skip_duplicate_files(heads, notes))
     named: dict[str, KnownFile] = {}
     for is_that in (_match_by_name, _match_renamed, _match_truncated):
         strangers = []
-        for look in left:
-            partition = next((p for p in is_that(look, known) if p not in named), None)
+        for head in left:
+            partition = next((p for p in is_that(head, known) if p not in named), None)
             if partition is None:
-                strangers.append(look)
+                strangers.append(head)
             else:
-                named[partition] = look.file
+                named[partition] = head.file
         left = strangers
-    for look in left:
-        name = look.file.partition
-        if known and set(known.match_head(look.file, read_head(look.file)).known).difference(
-            look.known
+    for head in left:
+        name = head.file.partition
+        if known and set(known.match_head(head.file, read_head(head.file)).known).difference(
+            head.known
         ):
             raise MovedError(
                 name,
                 0,
-                f"{look.file} changed during the scan for files, because it was still being copied",
+                f"{head.file} changed during the scan for files, because it was still being copied",
             )
-        named[look.file.fingerprint.partition_name(name)] = look.file
+        named[head.file.fingerprint.partition_name(name)] = head.file
         if any(partition not in named for partition in known.partitions_for_file(name)):
             notes.append(
-                f"{look.file} holds different records than before, so it is read from the beginning"
+                f"{head.file} holds different records than before, so it is read from the beginning"
             )
     return named, notes
 
@@ -137,33 +137,33 @@ def _match_truncated(look: FileHead, known: KnownPartitions) -> Iterable[str]:
     return look.cut
 
 
-def _skip_duplicate_files(looks: Sequence[FileHead], notes: list[str]) -> Iterator[FileHead]:
+def _skip_duplicate_files(heads: Sequence[FileHead], notes: list[str]) -> Iterator[FileHead]:
     """Yield all files except duplicates and prefixes of others, such as copies in progress."""
     order = sorted(
-        range(len(looks)), key=lambda i: (looks[i].start, looks[i].file.fingerprint.length, -i)
+        range(len(heads)), key=lambda i: (heads[i].start, heads[i].file.fingerprint.length, -i)
     )
     copies = set()
     # The files that may be prefixes of the current one, which sort directly before it.
     beginnings: list[int] = []
     for i in order:
-        start = looks[i].start
+        start = heads[i].start
         if not start:
             continue  # unreadable, which is reported when the file is read
-        while beginnings and not start.startswith(looks[beginnings[-1]].start):
+        while beginnings and not start.startswith(heads[beginnings[-1]].start):
             beginnings.pop()
         for j in beginnings[-_MOST_COMPARED:]:
-            if _values_differ(looks[i].file.path, looks[j].file.path):
+            if _values_differ(heads[i].file.path, heads[j].file.path):
                 continue
-            shorter = _find_prefix_file(looks[j].file, looks[i].file)
+            shorter = _find_prefix_file(heads[j].file, heads[i].file)
             if shorter is not None:
-                copy, original = (j, i) if shorter is looks[j].file else (i, j)
+                copy, original = (j, i) if shorter is heads[j].file else (i, j)
                 if copy not in copies:
                     notes.append(
-                        f"{looks[copy].file} is a copy of {looks[original].file} and is skipped"
+                        f"{heads[copy].file} is a copy of {heads[original].file} and is skipped"
                     )
                 copies.add(copy)
         beginnings.append(i)
-    return (look for i, look in enumerate(looks) if i not in copies)
+    return (head for i, head in enumerate(heads) if i not in copies)
 
 
 def _values_differ(first: str, other: str) -> bool:

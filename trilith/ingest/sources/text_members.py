@@ -55,12 +55,12 @@ class TextMembersReader:
     def _select_columns(self, chunk: EventChunk) -> EventChunk:
         if chunk.is_idle_marker:
             return chunk
-        there = {
+        present = {
             name: column
             for name, column in zip(chunk.columns.schema.names, chunk.columns.columns, strict=True)
             if not pt.is_null(column.type)
         }
-        columns = [_resolve_column(there, name, chunk.columns.num_rows) for name in self._select]
+        columns = [_resolve_column(present, name, chunk.columns.num_rows) for name in self._select]
         batch = pa.RecordBatch.from_arrays(columns, names=list(self._select))
         return replace(chunk, columns=batch)
 

@@ -131,12 +131,12 @@ class RelatedFilesReader:
 
     def _absent_columns(self, chunk: EventChunk) -> tuple[str, ...]:
         schema = chunk.columns.schema
-        there = {
+        present = {
             name
             for name, kind in zip(schema.names, schema.types, strict=True)
             if not pt.is_null(kind)
         }
-        return tuple(name for name in self._select if name not in there)
+        return tuple(name for name in self._select if name not in present)
 
     def _may_be_unrelated(self, chunk: EventChunk, absent: Sequence[str]) -> bool:
         return self._keys.issubset(absent) or not chunk.columns.num_rows
@@ -152,8 +152,8 @@ class RelatedFilesReader:
         missing, known = find_missing_columns([file], self._reader, wanted)
         if not known:
             return file.format_suffix != part.kind
-        there = set(wanted).difference(missing)
-        if there & self._keys or (there and len(self._keys) < 2):
+        present = set(wanted).difference(missing)
+        if present & self._keys or (present and len(self._keys) < 2):
             return False
         if len(known) >= len(wanted) and any(_looks_like_number(name) for name in known):
             return False  # a data file without its header
@@ -247,8 +247,8 @@ class DataFileFinder:
         suspects = [file for file in files if file.path.endswith(_CHECKSUMS)]
         if not suspects:
             return files
-        there = {file.path for file in files}
-        checksums = {file.path for file in suspects if file.path.rpartition(".")[0] in there}
+        present = {file.path for file in files}
+        checksums = {file.path for file in suspects if file.path.rpartition(".")[0] in present}
         if checksums and not self._has_reported:
             self._has_reported = True
             logger.warning(

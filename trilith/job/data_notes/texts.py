@@ -40,9 +40,9 @@ def _sample_strings(poll: DataPreview, column: str) -> list[str]:
     count = 0
     for head in poll.heads:
         if column in head.columns.schema.names and pt.is_string(head.columns[column].type):
-            there = [text for text in head.columns[column].to_pylist() if text]
-            found.update(there)
-            count += len(there)
+            texts = [text for text in head.columns[column].to_pylist() if text]
+            found.update(texts)
+            count += len(texts)
     return sorted(found, key=lambda text: (-len(text), text)) if count >= _LEAST_TEXTS else []
 
 

@@ -195,15 +195,15 @@ class StoredBases:
         # The two jobs may keep a feature in different tables.
         read = tuple(replace(feature, table="") for feature in stored if feature.in_use)
         names = {feature.name for feature in read}
-        there = tuple(
+        features = tuple(
             replace(feature, table="")
             for feature in own
             if feature.name in names and feature.in_use
         )
-        missing = names - {feature.name for feature in there}
+        missing = names - {feature.name for feature in features}
         if any(feature.kind == PairCount.kind and feature.name in missing for feature in read):
             return "it uses pair counts; copy its `pairs` and its features to this job"
         if missing:
             return f"it uses the features {', '.join(sorted(missing))}; add them to this job"
-        changed = feature_differences(read, there)
+        changed = feature_differences(read, features)
         return "; ".join(f"feature {name}: {how}" for name, how in changed.items())

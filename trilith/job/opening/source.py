@@ -106,8 +106,10 @@ def open_source(
                 return _open_table_source(job, section, table, wanted, errors, also)
         find = DataFileFinder(path)
         if also:
-            there = {*_existing_columns(plain, find(), also), *_optional_impression_columns(job)}
-            plain = make_job_reader(job, [*wanted, *(name for name in also if name in there)], ids)
+            present = {*_existing_columns(plain, find(), also), *_optional_impression_columns(job)}
+            plain = make_job_reader(
+                job, [*wanted, *(name for name in also if name in present)], ids
+            )
         if section.follow:
             require_compatible(job.document, "followed source")
         keys = _essential_columns(job, wanted, errors)

@@ -102,10 +102,10 @@ def iter_passes(
     partitions, states = request.partitions, request.states
     source, stage = source_for_partitions(plan.source, partitions)
     match_partitions(source, partitions)
-    there = source.partitions()
+    existing = source.partitions()
     # The shards may have different positions in a deleted partition. Missing records are counted as lost.
-    gone = [name for name in partitions if name not in there]
-    partitions = [*(name for name in there if name in partitions), *gone]
+    gone = [name for name in partitions if name not in existing]
+    partitions = [*(name for name in existing if name in partitions), *gone]
     at = min_positions(states)
     resume_source(plan.source, positions_in_all_passes(at, plan.train.passes), None)
     if plan.train.delay is None:
@@ -130,7 +130,7 @@ def iter_passes(
             [name_in_pass(name, number) for name in partitions],
             states,
             place=place,
-            stop=_record_limit(plan, len(there), partitions, place),
+            stop=_record_limit(plan, len(existing), partitions, place),
             only_uneven=request.only_uneven,
         )
         yield number, drop_skipped(stream, skips_in_pass(request.skips, number))

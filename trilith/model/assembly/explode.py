@@ -197,9 +197,9 @@ class ExplodeSpec:
             made[self.position] = pa.array(places + self.first_place)
         for name in self.repeated:
             made[name] = _repeat_per_example(self._require_column(columns, name), records)
-        there = {*columns.schema.names}
+        present = {*columns.schema.names}
         for name in self.optional:
-            if name in there and not pt.is_null(columns.column(name).type):
+            if name in present and not pt.is_null(columns.column(name).type):
                 beside = self._read_per_item_column(columns, name, sizes, rejections)
                 has_one = beside.lengths == 1
                 made[name] = _take_values(beside, records, np.where(has_one[records], 0, places))
@@ -275,8 +275,8 @@ class ExplodeSpec:
 
     def _require_column(self, columns: pa.RecordBatch, name: str) -> Column:
         if name not in columns.schema.names:
-            there = ", ".join(columns.schema.names) or "no columns"
-            raise FeatureError(_SUBJECT, f"column {name!r} is missing; the data has {there}")
+            names = ", ".join(columns.schema.names) or "no columns"
+            raise FeatureError(_SUBJECT, f"column {name!r} is missing; the data has {names}")
         return columns.column(name)
 
     def _read_as_lists(

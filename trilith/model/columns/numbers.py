@@ -129,8 +129,8 @@ def _parse_special_words(
 ) -> NumericColumn:
     lower: Any = pc.call_function("utf8_lower", [trimmed(column)])
     for word, number in (("true", 1.0), ("false", 0.0)):
-        said: Any = pc.equal(lower, pa.scalar(word)).fill_null(False)
-        found: Bool = said.to_numpy(zero_copy_only=False)
+        matches: Any = pc.equal(lower, pa.scalar(word)).fill_null(False)
+        found: Bool = matches.to_numpy(zero_copy_only=False)
         values = np.where(found, number, values)
         failed = failed & ~found
     rows = np.flatnonzero(failed)

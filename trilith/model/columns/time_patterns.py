@@ -232,8 +232,8 @@ def _named_zones_to_utc(local_us: I64, names: Any, zone: Zone | None) -> I64:
     rows = filled_int64(encoded.indices.cast(pa.int64()).fill_null(-1))
     times = local_us.copy()
     for number, name in enumerate(encoded.dictionary.to_pylist()):
-        mine, meant = rows == number, find_zone(name, zone)
-        times[mine] = UNKNOWN_ZONE if meant is None else meant.to_utc_us(local_us[mine])
+        mine, tz = rows == number, find_zone(name, zone)
+        times[mine] = UNKNOWN_ZONE if tz is None else tz.to_utc_us(local_us[mine])
     return times
 
 

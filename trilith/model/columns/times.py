@@ -218,8 +218,8 @@ def _apply_compact_dates(words: I64, times: I64, zone: Zone | None) -> I64:
 def _parse_float_times(column: Column, unit: str, zone: Zone | None = None) -> I64:
     wide: Any = column.cast(pa.float64())
     values: F64 = wide.to_numpy(zero_copy_only=False)
-    there = (values >= 0) & (values < 2.0**63)  # False for NaN
-    values = np.where(there, values, NO_TIME)
+    valid = (values >= 0) & (values < 2.0**63)  # False for NaN
+    values = np.where(valid, values, NO_TIME)
     whole = np.trunc(values)
     times = _integers_to_us(whole.astype(np.int64), unit, zone)
     if (values == whole).all():
@@ -296,8 +296,8 @@ def _parse_iso_times(column: Column, zone: Zone | None) -> I64:
 def _parse_time_string(text: str, zone: Zone | None) -> int:
     """Parse one ISO 8601 or email date, optionally followed by a zone name, using Python."""
     named = None if _HALF.fullmatch(text) else _NAMED_ZONE.fullmatch(text)
-    meant = find_zone(named[2], zone) if named else zone
-    if named and meant is None:
+    tz = find_zone(named[2], zone) if named else zone
+    if named and tz is None:
         return UNKNOWN_ZONE
     text = named[1] if named else text
     try:
@@ -307,6 +307,6 @@ def _parse_time_string(text: str, zone: Zone | None) -> int:
         time = timestamp_us(when)
     except (ValueError, OverflowError):
         return NO_TIME
-    if when.tzinfo is None and meant is not None:
-        time = int(meant.to_utc_us(np.array([time]))[0])
+    if when.tzinfo is None and tz is not None:
+        time = int(tz.to_utc_us(np.array([time]))[0])
     return time if 0 <= time < LIMIT_US else NO_TIME

@@ -138,14 +138,16 @@ class Attributes(AttributeEnricher):
         fids, places = examples.keys(_exact_keys(feature))
         rows = pull({self.table: fids})[self.table]
         nothing = SequenceEntries(np.zeros(batch.size, np.bool_), np.zeros(batch.size, np.int64))
-        bits, there = np.zeros((3, batch.size), np.uint64), np.zeros((3, batch.size), np.bool_)
+        bits, present = np.zeros((3, batch.size), np.uint64), np.zeros((3, batch.size), np.bool_)
         for at, own in enumerate(places):
             latest = latest_entries(examples, own, nothing, rows, rows, 1)
-            there[at] = latest.lengths > 0
-            bits[at, there[at]] = latest.fids
-        inputs = np.where(there[0], bits[0].astype(np.uint32).view(np.float32), np.float32(np.nan))
+            present[at] = latest.lengths > 0
+            bits[at, present[at]] = latest.fids
+        inputs = np.where(
+            present[0], bits[0].astype(np.uint32).view(np.float32), np.float32(np.nan)
+        )
         found = unpack_exact_numbers(bits[1], bits[2], inputs)
-        if (inexact := np.isnan(found) & there[0]).any():
+        if (inexact := np.isnan(found) & present[0]).any():
             found[inexact] = feature.estimate_raw_values(inputs[inexact])
         return found
 
@@ -167,15 +169,15 @@ class Attributes(AttributeEnricher):
         for feature in self.features:
             column = rows.optional_column(feature.name, served_column(feature))
             served = np.empty(0) if column is None else parse_numbers(column).values
-            there = np.flatnonzero((served >= 0) & (served <= IDENTITY_MASK))
-            bits = served[there].astype(np.uint64)
+            valid = np.flatnonzero((served >= 0) & (served <= IDENTITY_MASK))
+            bits = served[valid].astype(np.uint64)
             if isinstance(feature, FidFeature):
                 values = columns[feature.name].fids.copy()
-                values[there] = bits | slot_prefix(feature.name, feature.slot)
+                values[valid] = bits | slot_prefix(feature.name, feature.slot)
                 columns[feature.name] = FidColumn(values)
             elif isinstance(feature, DenseFeature):
                 numbers = dense[:, self.numbers.index(feature.name)]
-                numbers[there] = bits.astype(np.uint32).view(np.float32)
+                numbers[valid] = bits.astype(np.uint32).view(np.float32)
                 numbers[~np.isfinite(numbers)] = feature.default_input
         self._recompute_crosses(columns)
         return replace(batch, columns=columns, dense=dense)

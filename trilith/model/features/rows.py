@@ -102,8 +102,8 @@ class InputRows:
         if at is None and self._shared is not None and name in self._shared_columns:
             return take_rows(self._shared.column(name), np.zeros(self.size, np.int64))
         if at is None:
-            there = ", ".join(self._index) or "no columns"
-            raise FeatureError(feature, f"column {name!r} is missing; the data has {there}")
+            names = ", ".join(self._index) or "no columns"
+            raise FeatureError(feature, f"column {name!r} is missing; the data has {names}")
         return self._columns.column(at)
 
     def optional_column(self, feature: str, name: str) -> Column | None:

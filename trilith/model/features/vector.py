@@ -152,8 +152,8 @@ def _parse_vectors(column: Column, size: int, missing: tuple[str, ...]) -> ListC
             given = pc.replace_substring_regex(given, _REPR, "")
         bare = trimmed(pc.utf8_trim(given, "[]{}() \t\r\n"))
         absent = pc.is_in(bare, value_set=pa.array(missing, pa.string()))
-        there: Any = pc.if_else(absent, pa.scalar(None, pa.string()), bare)
-        given = pc.split_pattern_regex(there, r"\s*[,;|]\s*|\s+")
+        cleaned: Any = pc.if_else(absent, pa.scalar(None, pa.string()), bare)
+        given = pc.split_pattern_regex(cleaned, r"\s*[,;|]\s*|\s+")
     return as_lists(given)
 
 

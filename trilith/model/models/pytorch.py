@@ -202,10 +202,10 @@ class ModuleModel:
             inputs.batch.dense.copy(),
         ]
         for field in spec.history_fields:
-            there = _history_mask(inputs, field)
-            padded = np.zeros((*there.shape, spec.dim), np.float32)
+            mask = _history_mask(inputs, field)
+            padded = np.zeros((*mask.shape, spec.dim), np.float32)
             places = inputs.lookups[field.table].inverse[field.name]
-            padded[there] = inputs.rows[field.table][places, 1:]
+            padded[mask] = inputs.rows[field.table][places, 1:]
             found += [padded, inputs.batch.columns[field.name].lengths]
         return found
 

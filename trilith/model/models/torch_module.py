@@ -196,8 +196,8 @@ class ModuleSpec:
         for name, longest in self.shapes.histories.items():
             lengths = np.resize(np.array([1, 2, 1, longest, 3], np.int64), n).clip(max=longest)
             lengths[0] = 0 if empty is None or name in empty else 1
-            there = np.arange(longest)[:, None] < lengths[:, None, None]
-            found += [rng.standard_normal((n, longest, self.dim), np.float32) * there, lengths]
+            mask = np.arange(longest)[:, None] < lengths[:, None, None]
+            found += [rng.standard_normal((n, longest, self.dim), np.float32) * mask, lengths]
         return found
 
     @contextmanager

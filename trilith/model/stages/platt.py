@@ -126,21 +126,21 @@ class PlattScaling:
             return np.bincount(segments, values, rows).astype(np.float64)
 
         more = sum_by_segment(spread)
-        there = np.flatnonzero(more > 0)
-        means = sum_by_segment(spread * whole)[there] / more[there]
-        before = known[there, _KNOWN] > 0
+        active = np.flatnonzero(more > 0)
+        means = sum_by_segment(spread * whole)[active] / more[active]
+        before = known[active, _KNOWN] > 0
         middle = np.zeros(rows)
-        middle[there] = np.where(before, known[there, _MEAN], means)
+        middle[active] = np.where(before, known[active, _MEAN], means)
         apart = whole - middle[segments]
-        variances = sum_by_segment(spread * apart**2)[there] / more[there]
-        least = _LARGEST_MOVE * (known[there, _KNOWN] + more[there] + _PRIOR) / more[there]
-        found[there, _KNOWN] = more[there]
-        found[there, _MEAN], found[there, _VARIANCE] = means, variances
-        step = sum_by_segment(surplus)[there] / more[there]
-        found[there, _OFFSET] = known[there, _OFFSET] + np.clip(step, -least, least)
-        varies = np.maximum(known[there, _VARIANCE], _LEAST_VARIANCE)
-        step = sum_by_segment(surplus * apart)[there] / more[there] / varies
-        found[there, _SLOPE] = known[there, _SLOPE] + np.clip(step, -least, least)
+        variances = sum_by_segment(spread * apart**2)[active] / more[active]
+        least = _LARGEST_MOVE * (known[active, _KNOWN] + more[active] + _PRIOR) / more[active]
+        found[active, _KNOWN] = more[active]
+        found[active, _MEAN], found[active, _VARIANCE] = means, variances
+        step = sum_by_segment(surplus)[active] / more[active]
+        found[active, _OFFSET] = known[active, _OFFSET] + np.clip(step, -least, least)
+        varies = np.maximum(known[active, _VARIANCE], _LEAST_VARIANCE)
+        step = sum_by_segment(surplus * apart)[active] / more[active] / varies
+        found[active, _SLOPE] = known[active, _SLOPE] + np.clip(step, -least, least)
         return found
 
 

@@ -92,9 +92,9 @@ def compare_trials(
         trials += [Trial(n, settings[n].name, plan, stream) for n, plan in same]
     trials.sort(key=lambda trial: trial.number)
 
-    def report_progress(looks: Mapping[int, TrialProgress]) -> None:
+    def report_progress(trials: Mapping[int, TrialProgress]) -> None:
         if on_progress is not None:
-            on_progress([looks[number] for number in sorted(looks)])
+            on_progress([trials[number] for number in sorted(trials)])
 
     race = TrialPruner(len(trials), keep_all=keep_all)
     learn = run_trials_locally if processes is None else processes.run_trials

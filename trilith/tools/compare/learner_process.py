@@ -151,7 +151,7 @@ class _TrialRunner:
             judge=self,
             clock=clock,
             hashed=self._task.hashed,
-            on_progress=lambda looks: self._channel.send(ProgressReport(looks)),
+            on_progress=lambda trials: self._channel.send(ProgressReport(trials)),
         )
         return {
             number: result

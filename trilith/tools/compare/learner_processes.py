@@ -90,7 +90,9 @@ class LearnerProcesses:
                     and clock.monotonic_s() - reported_s >= _REPORTED_EVERY_S
                 ):
                     reported_s = clock.monotonic_s()
-                    on_progress({n: look for part in self._parts for n, look in part.looks.items()})
+                    on_progress(
+                        {n: trial for part in self._parts for n, trial in part.looks.items()}
+                    )
             for part in self._parts:
                 part.check()
         finally:
@@ -221,8 +223,8 @@ class _LearnerProcess:
                     n: s for n, s in self._running_trials.items() if n != number
                 }
                 self._judge.end_trial(number, at_end=at_end)
-            case ProgressReport(looks):
-                self.looks.update(looks)
+            case ProgressReport(trials):
+                self.looks.update(trials)
             case Finished(learned):
                 self.learned, self.has_ended = learned, True
             case TrialsFailed(error):
@@ -230,7 +232,7 @@ class _LearnerProcess:
 
     def _send_batches(self, opened: Opened) -> None:
         """Send training batches to the process, waiting whenever too many are unacknowledged."""
-        number, room = opened.stream, self._stream_permits[opened.stream]
+        number, permits = opened.stream, self._stream_permits[opened.stream]
         stream, follower = self._streams[number]
 
         def should_stop() -> bool:
@@ -239,7 +241,7 @@ class _LearnerProcess:
         error: Exception | None = None
         try:
             for parcel in stream.iter_for_follower(follower, opened, should_stop):
-                while not room.acquire(timeout=_POLL_S):
+                while not permits.acquire(timeout=_POLL_S):
                     if should_stop():
                         return
                 if not self.send(parcel):

@@ -32,30 +32,30 @@ class ComparisonProgress:
         self._began_s = self._reported_s = clock.monotonic_s()
         self._has_warned = False
 
-    def record(self, looks: Sequence[TrialProgress]) -> None:
+    def record(self, trials: Sequence[TrialProgress]) -> None:
         """Show the progress if it is due, and warn once if memory is low."""
         now_s = self._clock.monotonic_s()
         if not self._has_warned and free_memory_fraction() < _LEAST_FREE:
             self._has_warned = True
             self._notify(
-                f"less than {100 * _LEAST_FREE:.0f} % of the memory is free, and {len(looks)} models "
+                f"less than {100 * _LEAST_FREE:.0f} % of the memory is free, and {len(trials)} models "
                 "are still growing; press Ctrl-C to stop and keep the results so far, then compare "
                 "fewer trials at a time"
             )
         if now_s - self._reported_s >= self._every_s:
             self._reported_s = now_s
-            self._show(progress_line(looks, now_s - self._began_s))
+            self._show(progress_line(trials, now_s - self._began_s))
 
 
-def progress_line(looks: Sequence[TrialProgress], elapsed_s: float) -> str:
-    learning = [look for look in looks if look.is_learning]
-    examples = min((look.examples for look in learning), default=0)
+def progress_line(trials: Sequence[TrialProgress], elapsed_s: float) -> str:
+    learning = [trial for trial in trials if trial.is_learning]
+    examples = min((trial.examples for trial in learning), default=0)
     parts = [
         f"{elapsed_s:.1f} s",
         f"{examples:,} examples",
-        f"{len(learning)} of {len(looks)} trials running",
+        f"{len(learning)} of {len(trials)} trials running",
     ]
-    known = [(look.loss, look.name) for look in learning if look.loss is not None]
+    known = [(trial.loss, trial.name) for trial in learning if trial.loss is not None]
     if known:
         loss, name = min(known)
         parts.append(f"ahead: {name} ({formatting.format_metric(loss)})")

@@ -59,7 +59,7 @@ def interval_chart(intervals: Sequence[ConfidenceInterval], label: str, x_label:
             else f"{interval.name[: _NAME_LETTERS - 1]}…"
         )
         parts.append(svg_text(name, _LEFT - 10, y + 4, text_anchor="end", class_="note strong"))
-        at, said = x.to_pixel(interval.value), f"{interval.name}: {interval.value:+.5f}"
+        at, caption = x.to_pixel(interval.value), f"{interval.name}: {interval.value:+.5f}"
         if interval.margin is not None:
             ends = (
                 x.to_pixel(interval.value - interval.margin),
@@ -70,8 +70,8 @@ def interval_chart(intervals: Sequence[ConfidenceInterval], label: str, x_label:
                     "line", x1=ends[0], x2=ends[1], y1=y, y2=y, class_=f"line c{interval.color}"
                 )
             )
-            said += f" ± {interval.margin:.5f}"
-        dot = svg_element("title", said)
+            caption += f" ± {interval.margin:.5f}"
+        dot = svg_element("title", caption)
         parts.append(
             svg_element("circle", dot, cx=at, cy=y, r=4.5, class_=f"bar c{interval.color}")
         )

@@ -230,7 +230,9 @@ def rows_plot(history: Sequence[RunProgress]) -> Plot:
 
 def speed_plot(history: Sequence[RunProgress]) -> Plot:
     # Skip the final sample, which adds all unreported examples at once.
-    steps = list(pairwise(_downsample_history([look for look in history if not look.finished])))
+    steps = list(
+        pairwise(_downsample_history([sample for sample in history if not sample.finished]))
+    )
     speed = Series(
         "examples per second",
         [other.elapsed_s for _, other in steps],
@@ -253,9 +255,9 @@ def _downsample_history(history: Sequence[RunProgress]) -> list[RunProgress]:
     """Downsample the progress history to at most about _MOST_STEPS samples."""
     least_s = history[-1].elapsed_s / _MOST_STEPS if history else 0.0
     found: list[RunProgress] = []
-    for look in history:
-        if not found or look.elapsed_s - found[-1].elapsed_s > least_s:
-            found.append(look)
+    for sample in history:
+        if not found or sample.elapsed_s - found[-1].elapsed_s > least_s:
+            found.append(sample)
     return found
 
 

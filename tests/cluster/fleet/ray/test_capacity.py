@@ -50,14 +50,16 @@ def test_capacity_check_matches_ray_placement(
 
 
 def test_capacity_check_covers_every_resource_type() -> None:
-    room = PlacementRequest(
+    request = PlacementRequest(
         "s", "shard 2", ResourcesSection(1.0, 100, {"disk": 1.0}), 1, "preferred"
     )
     enough = {"CPU": 1.0, "memory": 100.0, "disk": 1.0}
-    assert can_place([room], [enough])
+    assert can_place([request], [enough])
     for name in enough:
-        assert not can_place([room], [{**enough, name: 0.5}])
-        assert not can_place([room], [{key: value for key, value in enough.items() if key != name}])
+        assert not can_place([request], [{**enough, name: 0.5}])
+        assert not can_place(
+            [request], [{key: value for key, value in enough.items() if key != name}]
+        )
 
 
 def test_job_waits_only_for_resources_that_can_become_free() -> None:
@@ -106,7 +108,7 @@ def test_placements_that_fit_on_no_machine_are_reported_as_missing(
     ]
     free = {node: {"CPU": amount} for node, amount in cpus.items()}
     found = unplaceable(wanted, [("a", "events", ResourcesSection(1.0))], free)
-    assert [room.what for room in found] == missing
+    assert [request.what for request in found] == missing
 
 
 @pytest.mark.parametrize(

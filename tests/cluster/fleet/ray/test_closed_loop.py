@@ -99,13 +99,13 @@ def test_every_impression_is_trained_on_once(
         cluster={"encrypt": True, "workers": 2, "hang_timeout": "5s"},
     )
     job = JobText.read(file, spread=ProcessCounts(), serve=True)
-    said: list[str] = []
+    messages: list[str] = []
     has_begun, rng = threading.Event(), random.Random(1)  # noqa: S311
     with launch_job(
-        job, cluster.address, wanted=ResumeSpec(), notify=said.append, step=said.append
+        job, cluster.address, wanted=ResumeSpec(), notify=messages.append, step=messages.append
     ) as run:
         run.monitor(has_begun, lambda _: has_begun.set(), hold=True)
-        assert f"accepting events on {events}" in said
+        assert f"accepting events on {events}" in messages
         to_serve, to_events = (guarded.access(service) for service in ("serve", "events"))
         wait_ready(serve, **to_serve)
         with (
@@ -135,10 +135,10 @@ def test_every_impression_is_trained_on_once(
 
             with time_limit(has_learned):
                 run.monitor(has_learned, look, hold=True)
-            assert "events is up again" in said
-            assert any(line.startswith("events exited: it was killed") for line in said)
+            assert "events is up again" in messages
+            assert any(line.startswith("events exited: it was killed") for line in messages)
             assert from_store(job.config().store.url)() == (serve,)
-            assert any(line.startswith("events is hung") for line in said)
+            assert any(line.startswith("events is hung") for line in messages)
             # This command lasts while one run stops and another starts, which is slow on a busy machine.
             replacing = "serve", file, "--cluster", cluster.address, "--replace", "--plain"
             new = start(*replacing, deadline_s=4 * TIMEOUT_S)
@@ -172,4 +172,4 @@ def test_every_impression_is_trained_on_once(
     guarded.hidden += [own.token, key_second_line(own.tls.key)]
     logs = Path(cluster.head_node.get_logs_dir_path())
     assert list(logs.glob("worker-*"))
-    assert guarded.find_leaked_secrets(tmp_path, logs, rest, *said) == []
+    assert guarded.find_leaked_secrets(tmp_path, logs, rest, *messages) == []

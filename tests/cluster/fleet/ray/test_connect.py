@@ -44,8 +44,8 @@ def test_refused_connection_is_reported(scheme: str) -> None:
 
 def test_unresponsive_address_times_out() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        said = connect_error(f"127.0.0.1:{silent.getsockname()[1]}", deadline_s=1.0)
-    assert "no response in 1 s; the service at that address is not Ray, or it is stuck" in said
+        message = connect_error(f"127.0.0.1:{silent.getsockname()[1]}", deadline_s=1.0)
+    assert "no response in 1 s; the service at that address is not Ray, or it is stuck" in message
 
 
 @pytest.mark.parametrize(("scheme", "said"), [("", "not the head"), ("ray://", "without ray://")])
@@ -83,6 +83,6 @@ def test_loopback_address_rewritten_by_ray_is_reported(monkeypatch: pytest.Monke
     with socket.create_server(("127.0.0.1", 0)) as elsewhere, socket.socket() as unheard:
         port = elsewhere.getsockname()[1]
         unheard.bind(("127.0.0.2", port))  # ours too, and refuses
-        said = connect_error(f"127.0.0.1:{port}")
-    assert "Ray connects to 127.0.0.2 instead of 127.0.0.1" in said
-    assert "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0" in said
+        message = connect_error(f"127.0.0.1:{port}")
+    assert "Ray connects to 127.0.0.2 instead of 127.0.0.1" in message
+    assert "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0" in message

@@ -28,35 +28,39 @@ PROCESS = ActorProcess(NODE["NodeID"], 7)
 def test_exit_cause_is_reported_once_ray_has_recorded_it(
     monkeypatch, kind, is_alive, cause
 ) -> None:
-    node, records, said = dict(NODE), {PROCESS._replace(node_id="other"): ("USER_ERROR", "")}, []
+    node, records, messages = (
+        dict(NODE),
+        {PROCESS._replace(node_id="other"): ("USER_ERROR", "")},
+        [],
+    )
     monkeypatch.setattr(ray, "nodes", lambda: [node])
     monkeypatch.setattr(exits, "recorded_exits", lambda: records)
-    watcher = ActorWatcher(ManualClock(), said.append, 30.0)
+    watcher = ActorWatcher(ManualClock(), messages.append, 30.0)
     member = WatchedActor("replica-0", "job.replica-0", lambda: None, process="a", where=PROCESS)
     watcher._handle_exit(member, ActorUnavailableError("connection reset", None), 0.1)
     watcher._explain_exits(1.0)
-    assert said == ["replica-0 has exited; restarting it"]
+    assert messages == ["replica-0 has exited; restarting it"]
     node["Alive"] = is_alive
     records |= {PROCESS: (kind, "Ray's first line\nand more")} if kind else {}
     for now_s in (2.0, 3.0):
         watcher._explain_exits(now_s)
-    [_, explained] = said
+    [_, explained] = messages
     assert explained.startswith(f"replica-0 exited: {cause}")
     assert cause in watcher.actor_fault(member)
 
 
 @pytest.mark.parametrize("hang_s", [5.0, 30.0, 600.0])
 def test_unresponsive_process_is_killed_only_after_the_hang_timeout(monkeypatch, hang_s) -> None:
-    killed, said = [], []
+    killed, messages = [], []
     monkeypatch.setattr(watch, "is_current_process", lambda: True)
     monkeypatch.setattr(watch, "_has_responded", lambda _: False)
     monkeypatch.setattr(watch, "kill_hung_actor", lambda _, name: killed.append(name))
-    watcher = ActorWatcher(ManualClock(), said.append, hang_s)
+    watcher = ActorWatcher(ManualClock(), messages.append, hang_s)
     member = WatchedActor("events", "job.events", lambda: None, "handle", "a", hello_call="call")
     watcher._ping(member, hang_s - 0.1, 1.0)
     assert killed == []
     watcher._ping(member, hang_s, 1.0)
-    assert (killed, "cluster.hang_timeout" in said[0]) == (["job.events"], True)
+    assert (killed, "cluster.hang_timeout" in messages[0]) == (["job.events"], True)
 
 
 @pytest.mark.parametrize(("start_s", "waited_s"), [(600.0, 600.0), (1.0, 30.0)])

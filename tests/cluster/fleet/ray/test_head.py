@@ -23,34 +23,40 @@ def open_listener(port: int = 0) -> socket.socket:
 
 
 def test_lost_head_node_is_reported_and_ends_the_command() -> None:
-    said: list[str] = []
+    messages: list[str] = []
     ended = threading.Event()
     listener = open_listener()
     address = f"127.0.0.1:{listener.getsockname()[1]}"
     with monitor_head_node(
-        address, said.append, SystemClock(), end=ended.set, poll_s=0.01, notify_s=0.0, lost_s=0.3
+        address,
+        messages.append,
+        SystemClock(),
+        end=ended.set,
+        poll_s=0.01,
+        notify_s=0.0,
+        lost_s=0.3,
     ):
         listener.close()
         assert ended.wait(TIMEOUT_S)
-    assert "does not respond" in said[0]
-    assert "run the same command again" in said[-1]
+    assert "does not respond" in messages[0]
+    assert "run the same command again" in messages[-1]
 
 
 def test_the_command_waits_for_the_head_almost_as_long_as_ray(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("RAY_gcs_rpc_server_reconnect_timeout_s", "1")
-    said: list[str] = []
+    messages: list[str] = []
     ended = threading.Event()
     with monitor_head_node(
-        refusing_address(), said.append, SystemClock(), end=ended.set, poll_s=0.01
+        refusing_address(), messages.append, SystemClock(), end=ended.set, poll_s=0.01
     ):
         assert ended.wait(TIMEOUT_S)
-    assert "has not responded for 0.75 s" in said[-1]
+    assert "has not responded for 0.75 s" in messages[-1]
 
 
 def test_responsive_head_node_causes_no_warning() -> None:
-    said: list[str] = []
+    messages: list[str] = []
     accepted = threading.Event()
     with open_listener() as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
@@ -64,7 +70,7 @@ def test_responsive_head_node_causes_no_warning() -> None:
         thread.start()
         with monitor_head_node(
             address,
-            said.append,
+            messages.append,
             SystemClock(),
             end=accepted.set,
             poll_s=0.01,
@@ -73,4 +79,4 @@ def test_responsive_head_node_causes_no_warning() -> None:
         ):
             assert accepted.wait(TIMEOUT_S)
         thread.join(TIMEOUT_S)
-    assert not said
+    assert not messages

@@ -43,7 +43,7 @@ def test_each_event_is_trained_on_once_from_history_or_the_live_stream(
     with LocalRun(plain, clock=SystemClock(), serve=False) as here:
         here.run()
     stages = {"history": LOG, "until": MIDDLE}
-    text, said = (
+    text, messages = (
         JobText.read(
             job(
                 again, stages=stages, train={"batch_size": 32, "active_workers": "all"}, **COUNTING
@@ -53,13 +53,13 @@ def test_each_event_is_trained_on_once_from_history_or_the_live_stream(
         list[str](),
     )
     with launch_job(
-        text, cluster.address, wanted=ResumeSpec(), notify=said.append, step=said.append
+        text, cluster.address, wanted=ResumeSpec(), notify=messages.append, step=messages.append
     ) as run:
         poll = run.monitor(threading.Event(), lambda _: None)
         outcome = run.finish()
     assert poll is not None
     assert poll.failure is None
-    assert "the history is finished; continuing with the live stream" in said
+    assert "the history is finished; continuing with the live stream" in messages
     assert (outcome.progress.examples, outcome.progress.repeated) == (RECORDS, RECORDS // 3)
     manifest = newest(again)
     assert current_stage(manifest.positions) == "live"

@@ -90,10 +90,8 @@ def _nothing_is_left(cluster: Cluster) -> Iterator[None]:
 def run_on_cluster(
     cluster: Cluster, job: JobText, said: list[str] | None = None
 ) -> AbstractContextManager[ClusterRun]:
-    heard = [] if said is None else said
-    return launch_job(
-        job, cluster.address, wanted=ResumeSpec(), notify=heard.append, step=heard.append
-    )
+    log = [] if said is None else said
+    return launch_job(job, cluster.address, wanted=ResumeSpec(), notify=log.append, step=log.append)
 
 
 class Faulty:
@@ -222,13 +220,13 @@ def test_one_worker_and_one_shard_match_a_single_process_run(
     run_here(on_store("here", [user, item], 2_048))
     shutil.copytree(tmp_path / "here", tmp_path / "there")
     digest, metrics, expected = run_here(on_store("here", [age, item, user], 6_000))
-    said: list[str] = []
-    with run_on_cluster(cluster, on_store("there", [age, item, user], 6_000), said) as run:
+    messages: list[str] = []
+    with run_on_cluster(cluster, on_store("there", [age, item, user], 6_000), messages) as run:
         poll = run.monitor(threading.Event(), lambda _: None)
         outcome = run.finish(digest=True)
     assert poll is not None
     assert poll.failure is None
-    assert any("features added: age" in line for line in said)
+    assert any("features added: age" in line for line in messages)
     assert outcome.digest == digest
     assert outcome.metrics == metrics
     for name in ("examples", "rows", "rows_admitted", "event_ts_us", "auc", "log_loss"):
@@ -294,10 +292,10 @@ def test_a_pytorch_module_learns_and_recommends_as_in_one_process(
     expected = sorted(predictor.predict(shop.query(predictor, {"user": 1}, items)).probabilities)[
         :-6:-1
     ]
-    there = shop.shop_job(tmp_path, **settings, store={"url": "there"})
+    remote = shop.shop_job(tmp_path, **settings, store={"url": "there"})
     with run_on_cluster(
         cluster,
-        JobText.read(there, spread=ProcessCounts(shards=2, workers=1, replicas=1), serve=True),
+        JobText.read(remote, spread=ProcessCounts(shards=2, workers=1, replicas=1), serve=True),
     ) as run:
         until(lambda: run.monitor(threading.Event(), lambda _: None).serving, "a replica is there")
         with PredictClient(
@@ -497,13 +495,13 @@ def test_undersized_cluster_reports_the_missing_resources(cluster: Cluster, tmp_
     job = small_job(tmp_path, ProcessCounts(standbys=3, workers=2), cluster=section)
     with pytest.raises(ClusterTooSmallError) as caught, run_on_cluster(cluster, job):
         pass
-    said = str(caught.value)
-    assert "needed: shard 0 and its standby: 4 × 1 CPU each, on separate machines" in said
-    assert "needed: workers: 2 × 3 CPU, 1 ssd each" in said
+    message = str(caught.value)
+    assert "needed: shard 0 and its standby: 4 × 1 CPU each, on separate machines" in message
+    assert "needed: workers: 2 × 3 CPU, 1 ssd each" in message
     # The coordinator has its room by then, which Ray may not report yet.
-    assert re.search(r"free:   one \(127.0.0.1\) has (3.9|4) CPU", said), said
-    assert "cluster.standby_apart" in said
-    assert "ray start --head --num-cpus=11" in said  # 4 + 2 × 3, and the coordinator's 0.1
+    assert re.search(r"free:   one \(127.0.0.1\) has (3.9|4) CPU", message), message
+    assert "cluster.standby_apart" in message
+    assert "ray start --head --num-cpus=11" in message  # 4 + 2 × 3, and the coordinator's 0.1
 
 
 def test_coordinator_is_placed_before_other_processes_fill_this_machine(
@@ -589,9 +587,9 @@ def test_machines_that_cannot_join_the_job_are_reported(
     finally:
         cluster.remove_node(other_code, allow_graceful=False)
         cluster.remove_node(other_store, allow_graceful=False)
-    said = {fault.node.split()[0]: fault.message for fault in caught.value.faults}
-    assert "runs different code: trilith" in said["old"]
-    assert "finds nothing at dir://kept" in said["lonely"]
+    messages = {fault.node.split()[0]: fault.message for fault in caught.value.faults}
+    assert "runs different code: trilith" in messages["old"]
+    assert "finds nothing at dir://kept" in messages["lonely"]
 
 
 def test_job_that_cannot_run_on_a_cluster_is_rejected_before_startup(tmp_path: Path) -> None:

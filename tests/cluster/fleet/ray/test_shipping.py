@@ -40,12 +40,12 @@ def test_shipped_job_resolves_to_the_same_plan_in_another_environment(
     here = job.config()
     monkeypatch.delenv("WHERE")
     monkeypatch.chdir("/")
-    there = pickle.loads(pickle.dumps(job)).config()  # noqa: S301
-    assert there.store == here.store
-    assert there.store is not None
-    assert there.store.url == str(tmp_path / "there")
-    assert there.shards == here.shards
-    assert not hasattr(there, "source")
+    remote = pickle.loads(pickle.dumps(job)).config()  # noqa: S301
+    assert remote.store == here.store
+    assert remote.store is not None
+    assert remote.store.url == str(tmp_path / "there")
+    assert remote.shards == here.shards
+    assert not hasattr(remote, "source")
     assert len(job.plan().source.partitions()) > 0
 
 
@@ -83,14 +83,14 @@ def test_changed_options_or_job_file_count_as_a_different_job(
 ) -> None:
     job = shipped_job(tmp_path)
     assert job.difference(shipped_job(tmp_path)) is None
-    said = job.difference(shipped_job(tmp_path, spread=ProcessCounts(shards=2)))
-    assert said is not None
-    assert "different options" in said
+    message = job.difference(shipped_job(tmp_path, spread=ProcessCounts(shards=2)))
+    assert message is not None
+    assert "different options" in message
     monkeypatch.setenv("WHERE", "there")
-    assert job.difference(shipped_job(tmp_path)) == said
-    said = job.difference(shipped_job(tmp_path, train={"batch_size": 7}))
-    assert said is not None
-    assert "its job file differs" in said
+    assert job.difference(shipped_job(tmp_path)) == message
+    message = job.difference(shipped_job(tmp_path, train={"batch_size": 7}))
+    assert message is not None
+    assert "its job file differs" in message
 
 
 def test_actor_names_identify_their_job() -> None:
@@ -103,12 +103,12 @@ def test_actor_names_identify_their_job() -> None:
 
 @pytest.mark.parametrize("later", [0, 12])
 def test_replica_and_placement_group_names_round_trip(later: int) -> None:
-    actor, room = replica_name("a", 3, later), replica_group_name("a", later)
-    assert (parse_replica_name("a", actor), parse_first_replica("a", room)) == ((3, later), later)
-    assert (parse_replica_name("a", room), parse_first_replica("a", actor)) == (None, None)
-    assert [belongs_to_job("a", name) for name in (actor, room, replacement_lock_name("a"))] == [
+    actor, group = replica_name("a", 3, later), replica_group_name("a", later)
+    assert (parse_replica_name("a", actor), parse_first_replica("a", group)) == ((3, later), later)
+    assert (parse_replica_name("a", group), parse_first_replica("a", actor)) == (None, None)
+    assert [belongs_to_job("a", name) for name in (actor, group, replacement_lock_name("a"))] == [
         True,
         True,
         False,
     ]
-    assert later or (actor, room) == ("a.replica-3", "a.replicas")
+    assert later or (actor, group) == ("a.replica-3", "a.replicas")

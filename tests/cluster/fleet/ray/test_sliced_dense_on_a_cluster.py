@@ -45,8 +45,8 @@ def test_cluster_slices_an_unsliced_checkpoint_and_matches_one_process(cluster, 
     expected = pytest.approx(predictor.predict(shop.query(predictor, *ASKED)).probabilities, 1e-5)
 
     spread = ProcessCounts(shards=2, workers=1, replicas=1)
-    there = JobText.read(job_of("there", 600), spread=spread, serve=True)
-    with launch_job(there, cluster.address, wanted=ResumeSpec(), notify=print, step=print) as run:
+    remote = JobText.read(job_of("there", 600), spread=spread, serve=True)
+    with launch_job(remote, cluster.address, wanted=ResumeSpec(), notify=print, step=print) as run:
 
         def addresses():
             return run.monitor(threading.Event(), lambda _: None).serving

@@ -59,10 +59,10 @@ class Ray:
         for name, (cpus, nodes) in self.groups.items():
             for node in nodes if name not in but else ():
                 used[node] += cpus
-        there = {
+        ready = {
             node: cpus for node, (cpus, at_s) in self.machines.items() if at_s <= self.elapsed_s
         }
-        return {node: {"CPU": cpus - used[node]} for node, cpus in there.items()}
+        return {node: {"CPU": cpus - used[node]} for node, cpus in ready.items()}
 
     def _place(self, room) -> bool:
         free, nodes = {node: resources["CPU"] for node, resources in self._free().items()}, []
@@ -78,14 +78,14 @@ class Ray:
         self.groups[room.name] = room.needs.num_cpus, nodes
         return True
 
-    def _reserve(self, rooms, timeout_s, _, clock, *, on_wait, **__) -> None:
+    def _reserve(self, requests, timeout_s, _, clock, *, on_wait, **__) -> None:
         self.reservations += 1
         until_s = self.elapsed_s + timeout_s
-        on_wait(rooms)
-        while rooms := [room for room in rooms if not self._place(room)]:
+        on_wait(requests)
+        while requests := [request for request in requests if not self._place(request)]:
             if self.elapsed_s >= until_s:
                 raise ClusterTooSmallError(timeout_s, [], [])
-            on_wait(rooms)
+            on_wait(requests)
             clock.advance_s(0.5)
 
 

@@ -83,13 +83,13 @@ def pids(log: Path) -> list[int]:
 def test_remote_tasks_write_the_same_bytes_even_if_one_is_killed(
     tmp_path: Path,
 ) -> None:
-    here, there = open_location(str(tmp_path / "here")), open_location(str(tmp_path / "there"))
+    here, remote = open_location(str(tmp_path / "here")), open_location(str(tmp_path / "there"))
     ensure_identity(here, 1)
     job = Job(here, 2)
     for _ in range(3):
         job.learn(3)
         job.seal()
-    shutil.copytree(here.url, there.url)
+    shutil.copytree(here.url, remote.url)
     manifest, run, logs = job.commit(), make_ray_tasks(tmp_path / "there"), []
 
     def logged(location: Location, tasks: Sequence[StoreTask[Any]], on_written: Any = None) -> Any:
@@ -118,11 +118,11 @@ def test_remote_tasks_write_the_same_bytes_even_if_one_is_killed(
         files = {file.name: location.read(file.name) for file in location.list(BASES)}
         return sizes, made, progress[-1], files
 
-    assert rewrite(there, logged) == rewrite(here, run_tasks_serially)
+    assert rewrite(remote, logged) == rewrite(here, run_tasks_serially)
     assert [len(pids(log)) for log in logs] == [2, 1, 1, 1, 1, 1, 1]
     assert os.getpid() not in {pid for log in logs for pid in pids(log)}
     with pytest.raises(FileMissingError) as caught:
-        run(there, [StoreTask("reading", 0, read_missing)])
+        run(remote, [StoreTask("reading", 0, read_missing)])
     assert caught.value.name == "missing"
 
 

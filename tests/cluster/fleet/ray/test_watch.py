@@ -61,19 +61,19 @@ def test_process_that_never_identifies_itself_is_replaced(
                 tmp_path / "begun"
             )
 
-        said: list[str] = []
-        watching = ActorWatcher(SystemClock(), said.append, 5.0)
+        messages: list[str] = []
+        watching = ActorWatcher(SystemClock(), messages.append, 5.0)
         member = WatchedActor("silent", "silent", make)
         watching.add([member])
         watching.start()
         until((tmp_path / "begun").exists, "the first process")
         monkeypatch.setattr(watch, "_BEGIN_S", 0.0)
-        until(lambda: said, "the first process to be given up")
+        until(lambda: messages, "the first process to be given up")
         monkeypatch.undo()
         assert watching.wait_up([member], 200.0) == []
         watching.close()
         # On a busy machine it is known by then that its process has begun.
-        assert said[0].startswith(("silent has not started after 0 s", "silent is hung"))
+        assert messages[0].startswith(("silent has not started after 0 s", "silent is hung"))
     finally:
         ray.shutdown()
 
@@ -91,14 +91,14 @@ def test_process_hung_before_watching_began_is_replaced_without_extra_delay(
         actor: Any = ray.remote(SilentAtFirst).options(max_concurrency=4, **options).remote(marker)
         hung = int(ray.get(actor.hello.remote()).process)
         os.kill(hung, signal.SIGSTOP)
-        said: list[str] = []
-        watching = ActorWatcher(SystemClock(), said.append, 5.0)
+        messages: list[str] = []
+        watching = ActorWatcher(SystemClock(), messages.append, 5.0)
         member = WatchedActor("stopped", "stopped", lambda: actor)
         watching.add([member])
         watching.start()
         assert watching.wait_up([member], 200.0) == []
         watching.close()
         assert member.process != str(hung)
-        assert said[0].startswith("stopped is hung (no response for 5 s); restarting it")
+        assert messages[0].startswith("stopped is hung (no response for 5 s); restarting it")
     finally:
         ray.shutdown()
